@@ -201,7 +201,7 @@ func writeFormer(b *strings.Builder) {
 func writeWithoutEffect(b *strings.Builder) {
 	var names []string
 	for _, o := range newOptionTable(Default()).options {
-		if strings.HasPrefix(o.Usage, "No effect") {
+		if strings.HasPrefix(o.Usage, "No effect") && !strings.HasSuffix(o.Usage, "Dolmen only.") {
 			names = append(names, codeSpan("--"+o.Name))
 		}
 	}

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 )
 
 const (
@@ -15,23 +17,29 @@ const (
 	// HTTP/2, and about the memory of the request's stream and stack.
 	SmallRequest = 16 << 10
 
-	// LargeRequest is the size in bytes above which a request waits for its turn. It is the initial
-	// window of an HTTP/2 stream, so a server cannot hold a smaller request back.
+	// LargeRequest is the size in bytes up to which a request arrives unasked. It is the initial
+	// window of an HTTP/2 stream.
 	LargeRequest = 64 << 10
 
-	// defaultIntakeBytes is the limit of an Intake for which the caller has chosen none.
-	defaultIntakeBytes = 64 << 20
+	// hugeRequest is the size in bytes above which a slow line needs many seconds for a request.
+	hugeRequest = 512 << 10
+
+	// requestCopies is how often a request that is being served is in memory: as it has arrived,
+	// decoded, and as an entry of the log.
+	requestCopies = 3
+
+	// defaultBudget is the memory budget of NewDefaultIntake.
+	defaultBudget = 1 << 30
 
 	// connectionDivisor limits the reservations of one connection to a quarter of the intake.
 	connectionDivisor = 4
 
-	// bufferFactor is how many times its limit an Intake allows for bytes without a reservation.
-	// These are in memory once, and a request that is being served about three times.
-	bufferFactor = 8
+	// setAsideDivisor limits TrySetAside to a quarter of the buffers.
+	setAsideDivisor = 4
 
-	// Waiting requests leave an eighth of the buffers to requests that cannot wait. At most a
-	// quarter of the buffers is set aside by TrySetAside.
-	unheldDivisor, setAsideDivisor = 8, 4
+	// A request is slow if less than half of it arrives within slowPeriod after the grant. That is
+	// more than a round trip to another continent.
+	slowPeriod = 500 * time.Millisecond
 
 	// While memory is short, a client must send 1/progressDivisor of its request in each
 	// progressPeriod. It has then sent all of it a little after MaxMemoryWait.
@@ -46,16 +54,22 @@ const (
 // Intake bounds the memory of the requests that a server is receiving or serving, over all its
 // connections.
 //
-// A large request reserves its length before the server reads it, and keeps the reservation until
-// it is answered. If the length does not fit, the request waits, and flow control stops its client.
-// The connections take turns.
+// A request above SmallRequest reserves its length before the server reads it, and keeps the
+// reservation until it is answered. If the length does not fit, the request waits, and flow control
+// stops its client. The connections take turns.
 //
 // Clients may send the beginning of a request unasked. Those bytes count against a second limit,
-// that of the buffers. Only a request that does not fit there is refused at once.
+// that of the buffers. Only a request that does not fit there is refused at once; see isFair.
+//
+// Slow uploads must not stop the others. So their reservations move to the buffers while those have
+// room, and huge requests that are still arriving never hold all of the limit.
+//
+// A third limit is for small writes, and for the operations of transactions; see Account.
 //
 // The methods may be called from any goroutine, also with a lock held.
 type Intake struct {
-	limit int64
+	limit, maxBuffered int64
+	writes             *ledger
 
 	// waiting and refused count claims.
 	waiting, refused atomic.Int64
@@ -64,28 +78,42 @@ type Intake struct {
 	mu        sync.Mutex
 	isStopped bool
 	reserved  int64
+	arriving  int64           // the part of reserved for huge requests that are not complete
 	buffered  int64           // includes setAside
 	setAside  int64           // by TrySetAside
-	senders   map[any]*sender // the connections that have large requests
+	senders   map[any]*sender // the connections that have claims
 
 	// turns has the senders that wait for the memory of other connections, in the order of their
 	// turns. It lacks those that wait because they have used up their own share.
 	turns []*sender
 }
 
-// sender is a connection with large requests.
+// sender is a connection with claims.
 type sender struct {
-	reserved int64
+	reserved int64    // the lengths of its granted claims
+	buffered int64    // the windows of its waiting claims
 	queue    []*Claim // the waiting claims, oldest first
 	hasTurn  bool     // it is in Intake.turns
 }
 
-// NewIntake returns an intake that reserves up to limit bytes; 0 or less selects a default.
-func NewIntake(limit int64) *Intake {
-	if limit <= 0 {
-		limit = defaultIntakeBytes
-	}
-	return &Intake{limit: limit, senders: map[any]*sender{}}
+// NewIntake returns an intake with its parts of a memory budget.
+func NewIntake(b machine.Budget) *Intake {
+	return newIntake(b.Requests/requestCopies, b.RequestBuffers, &ledger{limit: b.Writes})
+}
+
+// NewDefaultIntake returns an intake for a server without a memory budget.
+func NewDefaultIntake() *Intake {
+	return NewIntake(machine.DivideMemory(defaultBudget, machine.Memory{}))
+}
+
+// NewInner returns an intake for in-process connections, each of which may reserve as much as all
+// clients of in. Writes count in both intakes together.
+func (in *Intake) NewInner() *Intake {
+	return newIntake(connectionDivisor*in.limit, connectionDivisor*in.maxBuffered, in.writes)
+}
+
+func newIntake(limit, maxBuffered int64, writes *ledger) *Intake {
+	return &Intake{limit: limit, maxBuffered: maxBuffered, writes: writes, senders: map[any]*sender{}}
 }
 
 // Upload describes a request of more than SmallRequest bytes that begins to arrive.
@@ -105,9 +133,9 @@ type claimState uint8
 
 const (
 	claimEnded    claimState = iota // it counts nowhere
-	claimBuffered                   // it is not large, and counts in Intake.buffered until it is complete
 	claimWaiting                    // its Window counts in Intake.buffered
-	claimReserved
+	claimReserved                   // its Bytes count in Intake.reserved
+	claimSlow                       // all its copies count in Intake.buffered
 )
 
 // Claim is the memory of one request in an Intake. The methods of a nil Claim do nothing.
@@ -118,14 +146,15 @@ type Claim struct {
 	// received is the number of bytes that have arrived since the last check of the progress.
 	received atomic.Int64
 
-	// decided is closed when the claim stops waiting. It is nil if the claim has never waited.
+	// decided is closed when the claim stops waiting.
 	decided chan struct{}
 	err     error // why the claim was refused
 
-	state          claimState
-	timer          *time.Timer // runs checkProgress
-	isComplete     bool
-	servingPeriods int
+	state            claimState
+	timer            *time.Timer // runs checkProgress
+	isComplete       bool
+	isPastSlowPeriod bool
+	servingPeriods   int
 }
 
 // Claim asks for the memory of a request, and does not block. If isGranted is false, the caller
@@ -136,33 +165,32 @@ func (in *Intake) Claim(u Upload) (_ *Claim, isGranted bool) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 
-	if u.Bytes <= LargeRequest {
-		if in.buffered+u.Bytes > in.maxBuffered() {
-			in.refuse(c, rpctypes.ErrGRPCRequestTooManyRequests)
-			return c, false
-		}
-		in.buffered += u.Bytes
-		c.begin(claimBuffered)
-		return c, true
-	}
-
 	// A request of any size can have its turn, and leaves some memory to the other connections.
-	c.upload.Bytes = min(u.Bytes, in.limit-in.limit/connectionDivisor)
-	in.enqueue(c)
+	c.upload.Bytes = min(u.Bytes, in.maxArriving())
+	s := in.enqueue(c)
 	switch {
 	case c.state == claimReserved:
 	case in.isStopped:
 		in.refuse(c, rpctypes.ErrGRPCStopped)
-	case in.buffered > in.maxBuffered()-in.maxBuffered()/unheldDivisor:
+	case !isFair(u.Window, s.buffered, in.buffered, in.maxBuffered):
 		in.refuse(c, rpctypes.ErrGRPCRequestTooManyRequests)
 	}
 	return c, c.state == claimReserved
 }
 
-func (in *Intake) maxBuffered() int64 { return bufferFactor * in.limit }
+// maxArriving returns the limit of Intake.arriving, which is also the largest reservation.
+func (in *Intake) maxArriving() int64 { return in.limit - in.limit/connectionDivisor }
 
-// enqueue lets a large request wait, and grants it if it is due at once.
-func (in *Intake) enqueue(c *Claim) {
+// arrivingBytes returns how much the claim adds to Intake.arriving while it is reserved.
+func (c *Claim) arrivingBytes() int64 {
+	if c.isComplete || c.upload.Bytes <= hugeRequest {
+		return 0
+	}
+	return c.upload.Bytes
+}
+
+// enqueue lets a request wait, and grants it if it is due at once.
+func (in *Intake) enqueue(c *Claim) *sender {
 	s := in.senders[c.upload.Connection]
 	if s == nil {
 		s = &sender{}
@@ -171,16 +199,19 @@ func (in *Intake) enqueue(c *Claim) {
 
 	c.state, c.decided = claimWaiting, make(chan struct{})
 	s.queue = append(s.queue, c)
+	s.buffered += c.upload.Window
 	in.buffered += c.upload.Window
 	in.waiting.Add(1)
 	in.offerTurn(s)
 	in.grant()
+	return s
 }
 
 // dequeue ends the wait of a claim.
 func (in *Intake) dequeue(s *sender, c *Claim) {
 	at := slices.Index(s.queue, c)
 	s.queue = slices.Delete(s.queue, at, at+1)
+	s.buffered -= c.upload.Window
 	in.buffered -= c.upload.Window
 	in.waiting.Add(-1)
 	close(c.decided)
@@ -201,31 +232,44 @@ func (in *Intake) offerTurn(s *sender) {
 }
 
 // grant reserves memory for one request of each sender in turn, until the next one does not fit.
+// Huge requests that wait for others to arrive keep their turns, but let the rest pass.
 func (in *Intake) grant() {
-	for len(in.turns) > 0 {
-		s := in.turns[0]
+	for passed := 0; passed < len(in.turns); {
+		s := in.turns[passed]
 		if in.fitsShare(s) { // its request may have been canceled
 			c := s.queue[0]
+			if n := c.arrivingBytes(); n > 0 && (passed > 0 || in.arriving+n > in.maxArriving()) {
+				passed++
+				continue
+			}
 			if in.reserved+c.upload.Bytes > in.limit {
 				return
 			}
-			in.reserved += c.upload.Bytes
-			s.reserved += c.upload.Bytes
-			c.begin(claimReserved)
-			in.dequeue(s, c)
+			in.reserve(s, c)
 		}
 
-		in.turns[0], s.hasTurn = nil, false
-		in.turns = in.turns[1:]
+		s.hasTurn = false
+		in.turns = slices.Delete(in.turns, passed, passed+1)
 		in.offerTurn(s)
 	}
 }
 
-// begin lets the request arrive.
-func (c *Claim) begin(state claimState) {
-	c.state = state
+// reserve lets a waiting request arrive.
+func (in *Intake) reserve(s *sender, c *Claim) {
+	in.reserved += c.upload.Bytes
+	in.arriving += c.arrivingBytes()
+	s.reserved += c.upload.Bytes
+
+	c.state = claimReserved
 	c.received.Store(0)
-	c.timer = time.AfterFunc(progressPeriod, c.checkProgress)
+	c.timer = time.AfterFunc(slowPeriod, c.checkProgress)
+	in.dequeue(s, c)
+}
+
+// unreserve undoes the part of reserve that concerns other connections.
+func (in *Intake) unreserve(c *Claim) {
+	in.reserved -= c.upload.Bytes
+	in.arriving -= c.arrivingBytes()
 }
 
 // refuse ends a claim, and records the error for its client.
@@ -237,25 +281,23 @@ func (in *Intake) refuse(c *Claim, err error) {
 
 // end stops counting a claim, and passes its memory on.
 func (in *Intake) end(c *Claim) {
-	state := c.state
-	c.state = claimEnded
-	if c.timer != nil {
-		c.timer.Stop()
-	}
-	if state == claimBuffered {
-		in.buffered -= c.upload.Bytes
-	}
-	if state != claimWaiting && state != claimReserved {
-		return
-	}
-
 	s := in.senders[c.upload.Connection]
-	if state == claimWaiting {
+	switch c.state {
+	case claimEnded:
+		return
+	case claimWaiting:
 		in.dequeue(s, c)
-	} else {
-		in.reserved -= c.upload.Bytes
+	case claimReserved:
+		in.unreserve(c)
+	case claimSlow:
+		in.buffered -= requestCopies * c.upload.Bytes
+	}
+	if c.state != claimWaiting {
+		c.timer.Stop()
 		s.reserved -= c.upload.Bytes
 	}
+	c.state = claimEnded
+
 	if s.reserved == 0 && len(s.queue) == 0 {
 		delete(in.senders, c.upload.Connection)
 	}
@@ -267,13 +309,11 @@ func (in *Intake) end(c *Claim) {
 // rpctypes.ErrGRPCRequestTooManyRequests if the buffers are full or the request has waited for
 // MaxMemoryWait. After Stop it is rpctypes.ErrGRPCStopped.
 func (c *Claim) Wait(ctx context.Context) error {
-	if c.decided != nil {
-		select {
-		case <-c.decided:
-		case <-time.After(MaxMemoryWait):
-		case <-ctx.Done():
-			return ctx.Err()
-		}
+	select {
+	case <-c.decided:
+	case <-time.After(MaxMemoryWait):
+	case <-ctx.Done():
+		return ctx.Err()
 	}
 
 	c.intake.mu.Lock()
@@ -296,11 +336,17 @@ func (c *Claim) Complete() {
 	if c == nil {
 		return
 	}
-	c.intake.mu.Lock()
-	defer c.intake.mu.Unlock()
+	in := c.intake
+	in.mu.Lock()
+	defer in.mu.Unlock()
+
+	wasArriving := c.arrivingBytes()
 	c.isComplete = true
-	if c.state == claimBuffered {
-		c.intake.end(c)
+	if c.state == claimReserved {
+		in.arriving -= wasArriving
+	}
+	if wasArriving > 0 {
+		in.grant()
 	}
 }
 
@@ -314,7 +360,7 @@ func (c *Claim) Release() {
 	c.intake.end(c)
 }
 
-// checkProgress runs once in each progressPeriod after the grant.
+// checkProgress runs slowPeriod after the grant, and then once in each progressPeriod.
 func (c *Claim) checkProgress() {
 	if isRevoked := c.revokeIfStalled(); isRevoked {
 		c.upload.Abort()
@@ -328,31 +374,59 @@ func (c *Claim) revokeIfStalled() bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 
-	isSlow := c.received.Swap(0) < c.upload.Bytes/progressDivisor
-	isShort := len(in.turns) > 0 || c.state == claimBuffered && in.buffered > in.maxBuffered()/2
+	if c.state == claimEnded {
+		return false
+	}
+	if !c.isPastSlowPeriod {
+		c.isPastSlowPeriod = true
+		if c.received.Load() < c.upload.Bytes/2 {
+			in.moveToBuffers(c)
+		}
+		c.timer.Reset(progressPeriod - slowPeriod)
+		return false
+	}
+
+	isStalled := c.received.Swap(0) < c.upload.Bytes/progressDivisor
+	isShort := len(in.turns) > 0 || (c.state == claimSlow && !in.hasSpareBuffers(0))
 	if c.isComplete {
 		c.servingPeriods++
 	}
 
 	switch {
-	case c.state == claimEnded:
 	case c.servingPeriods >= maxServingPeriods:
 		in.end(c)
-	case !c.isComplete && isSlow && isShort:
+	case !c.isComplete && isStalled && isShort:
 		in.refuse(c, rpctypes.ErrGRPCRequestTooManyRequests)
 		return true
 	default:
+		in.moveToBuffers(c)
 		c.timer.Reset(progressPeriod)
 	}
 	return false
 }
+
+// moveToBuffers passes the reservation of an incomplete request on, if the buffers have room for
+// it. The request still counts in the share of its connection.
+func (in *Intake) moveToBuffers(c *Claim) {
+	cost := requestCopies * c.upload.Bytes
+	if c.state != claimReserved || c.isComplete || !in.hasSpareBuffers(cost) {
+		return
+	}
+	in.unreserve(c)
+	in.buffered += cost
+	c.state = claimSlow
+	in.grant()
+}
+
+// hasSpareBuffers reports whether n more bytes leave half of the buffers to waiting requests.
+func (in *Intake) hasSpareBuffers(n int64) bool { return in.buffered+n <= in.maxBuffered/2 }
 
 // TrySetAside takes n bytes of the buffers for a connection that may send large requests unasked.
 // It returns the function that gives them back, or nil if there is no room.
 func (in *Intake) TrySetAside(n int64) (release func()) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	if in.setAside+n > in.maxBuffered()/setAsideDivisor || in.buffered+n > in.maxBuffered()/2 {
+	if in.setAside+n > in.maxBuffered/setAsideDivisor || !in.hasSpareBuffers(n) {
 		return nil
 	}
 
@@ -392,4 +466,7 @@ func (in *Intake) Reserved() int64 {
 func (in *Intake) Waiting() int64 { return in.waiting.Load() }
 
 // Refused returns how many requests were refused or aborted.
-func (in *Intake) Refused() int64 { return in.refused.Load() }
+func (in *Intake) Refused() int64 { return in.refused.Load() + in.writes.refused.Load() }
+
+// Writes returns the number of bytes in all accounts.
+func (in *Intake) Writes() int64 { return in.writes.used.Load() }

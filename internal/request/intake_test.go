@@ -2,13 +2,21 @@ package request
 
 import (
 	"context"
+	"fmt"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 )
+
+// intakeOf returns an intake in which requests may reserve limit bytes.
+func intakeOf(limit int64) *Intake {
+	return NewIntake(machine.DivideMemory(16*limit, machine.Memory{}))
+}
 
 // claimOf claims a request whose client must not be aborted.
 func claimOf(t *testing.T, in *Intake, connection string, bytes int64) *Claim {
@@ -20,15 +28,17 @@ func claimOf(t *testing.T, in *Intake, connection string, bytes int64) *Claim {
 }
 
 func TestIntakeTurns(t *testing.T) {
-	in := NewIntake(8 * mib)
+	in := intakeOf(8 * mib)
 	var greedy []*Claim
 	for range 10 {
 		greedy = append(greedy, claimOf(t, in, "greedy", mib))
+		greedy[len(greedy)-1].Complete()
 	}
 	require.EqualValues(t, 2*mib, in.Reserved(), "a connection gets a quarter")
 
 	huge := claimOf(t, in, "huge", 100*mib)
 	require.NoError(t, huge.Wait(t.Context()), "one request may have any size")
+	huge.Complete()
 	other := claimOf(t, in, "other", mib)
 	require.EqualValues(t, 9, in.Waiting())
 
@@ -38,13 +48,13 @@ func TestIntakeTurns(t *testing.T) {
 	for _, c := range append(greedy, huge, other) {
 		c.Release()
 	}
-	require.Zero(t, in.reserved+in.buffered+in.Waiting()+in.Refused())
+	require.Zero(t, in.reserved+in.arriving+in.buffered+in.Waiting()+in.Refused())
 	require.Empty(t, in.senders)
 }
 
 func TestIntakeRefusals(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		in := NewIntake(mib)
+		in := intakeOf(mib)
 		claimOf(t, in, "a", mib)
 		first := claimOf(t, in, "a", mib)
 		for in.Refused() == 0 {
@@ -53,17 +63,9 @@ func TestIntakeRefusals(t *testing.T) {
 		require.EqualValues(t, 7*mib/LargeRequest, in.Waiting())
 		require.Nil(t, in.TrySetAside(1))
 
-		// Requests that cannot wait have the rest of the buffers, until they are complete.
-		var last *Claim
-		for range mib / LargeRequest {
-			last = claimOf(t, in, "b", LargeRequest)
-			require.NoError(t, last.Wait(t.Context()))
-			defer last.Release()
-		}
-		tooMany := rpctypes.ErrGRPCRequestTooManyRequests
-		require.ErrorIs(t, claimOf(t, in, "b", LargeRequest).Wait(t.Context()), tooMany)
-		last.Complete()
-		require.NoError(t, claimOf(t, in, "b", LargeRequest).Wait(t.Context()))
+		// A connection that holds little may still wait.
+		claimOf(t, in, "b", mib)
+		require.EqualValues(t, 1, in.Refused())
 
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
@@ -79,6 +81,7 @@ func TestIntakeOverTime(t *testing.T) {
 	for name, test := range map[string]func(*testing.T, *Intake){
 		"a stalled request loses its memory only if another connection needs it": func(t *testing.T, in *Intake) {
 			aborted := make(chan struct{})
+			in.TrySetAside(2 * mib) // no room is left for slow uploads
 			in.Claim(Upload{Connection: "stalled", Bytes: mib, Abort: func() { close(aborted) }})
 			time.Sleep(time.Hour)
 			require.Zero(t, in.Refused())
@@ -86,6 +89,7 @@ func TestIntakeOverTime(t *testing.T) {
 			<-aborted
 		},
 		"a slow request keeps it": func(t *testing.T, in *Intake) {
+			in.TrySetAside(2 * mib)
 			slow := claimOf(t, in, "slow", mib)
 			go func() {
 				for range MaxMemoryWait / time.Second {
@@ -101,12 +105,97 @@ func TestIntakeOverTime(t *testing.T) {
 			require.NoError(t, claimOf(t, in, "other", mib).Wait(t.Context()))
 		},
 	} {
-		t.Run(name, func(t *testing.T) { synctest.Test(t, func(t *testing.T) { test(t, NewIntake(mib)) }) })
+		t.Run(name, func(t *testing.T) { synctest.Test(t, func(t *testing.T) { test(t, intakeOf(mib)) }) })
+	}
+}
+
+// TestSlowUploads: requests that are still arriving do not stop the others.
+func TestSlowUploads(t *testing.T) {
+	for name, test := range map[string]struct {
+		uploads   int
+		bytes     int64
+		mustAwait time.Duration
+	}{
+		"a smaller request passes any number at once": {200, 100_000, 0},
+		"an equal request passes a few":               {8, 1_000_000, slowPeriod},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				in, begun := intakeOf(8_000_000), time.Now()
+				var claims []*Claim
+				for i := range test.uploads {
+					claims = append(claims, claimOf(t, in, fmt.Sprint(i), 1_000_000))
+				}
+
+				quiet := claimOf(t, in, "quiet", test.bytes)
+				require.NoError(t, quiet.Wait(t.Context()))
+				require.Equal(t, test.mustAwait, time.Since(begun))
+
+				for _, c := range append(claims, quiet) {
+					c.Complete()
+					c.Release()
+				}
+				require.Zero(t, in.reserved+in.arriving+in.buffered+in.Refused())
+				require.Empty(t, in.senders)
+			})
+		})
+	}
+}
+
+// TestAccounts: when memory is short, only the connections that hold much are refused.
+func TestAccounts(t *testing.T) {
+	const limit, cost = 64 * mib, 32 << 10
+	for name, senderOf := range map[string]func(write int) int{
+		"one connection":    func(int) int { return 0 },
+		"all at once":       func(write int) int { return write % 50 },
+		"one after another": func(write int) int { return write / 200 },
+	} {
+		t.Run(name, func(t *testing.T) {
+			in := NewIntake(machine.Budget{Writes: limit})
+			var accounts []*Account
+			for range 50 {
+				accounts = append(accounts, in.OpenAccount())
+			}
+
+			charges := make([]Charge, 50*200)
+			for i := range charges {
+				charges[i].TrySet(accounts[senderOf(i)], cost)
+			}
+			require.InDelta(t, limit*15/16, in.Writes(), limit/16)
+			require.Positive(t, in.Refused())
+
+			var quiet Charge
+			require.True(t, quiet.TrySet(in.OpenAccount(), cost))
+
+			quiet.Release()
+			for i := range charges {
+				charges[i].Release()
+			}
+			require.Zero(t, in.Writes())
+		})
+	}
+}
+
+// TestChargeAboveTheLimit: one write at a time may have any size.
+func TestChargeAboveTheLimit(t *testing.T) {
+	in := NewIntake(machine.Budget{Writes: mib})
+	var first, second, small Charge
+	require.True(t, first.TrySet(in.OpenAccount(), 100*mib))
+	require.False(t, second.TrySet(in.NewInner().OpenAccount(), 100*mib))
+	require.True(t, small.TrySet(in.OpenAccount(), 1000))
+}
+
+func BenchmarkCharge(b *testing.B) {
+	account := NewDefaultIntake().OpenAccount()
+	for b.Loop() {
+		var c Charge
+		c.TrySet(account, 1000)
+		c.Release()
 	}
 }
 
 func TestSetAside(t *testing.T) {
-	in := NewIntake(mib)
+	in := intakeOf(mib)
 	release := in.TrySetAside(2 * mib)
 	require.Nil(t, in.TrySetAside(1))
 	release()

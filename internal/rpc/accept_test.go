@@ -10,6 +10,7 @@ import (
 	"math"
 	"net"
 	"net/http"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -37,9 +38,10 @@ import (
 type pipes struct {
 	conns  chan any // a net.Conn or an error
 	closed chan struct{}
+	once   sync.Once
 }
 
-func newPipes() *pipes { return &pipes{make(chan any), make(chan struct{})} }
+func newPipes() *pipes { return &pipes{conns: make(chan any), closed: make(chan struct{})} }
 
 func (p *pipes) Accept() (net.Conn, error) {
 	select {
@@ -53,7 +55,10 @@ func (p *pipes) Accept() (net.Conn, error) {
 	}
 }
 
-func (p *pipes) Close() error { close(p.closed); return nil }
+func (p *pipes) Close() error {
+	p.once.Do(func() { close(p.closed) })
+	return nil
+}
 
 func (p *pipes) Addr() net.Addr { return &net.UnixAddr{Name: "pipe", Net: "unix"} }
 
@@ -414,7 +419,7 @@ func TestSecurePings(t *testing.T) {
 		s := &Server{
 			cfg: Config{
 				KeepAlive: KeepAlive{Interval: test.interval, Timeout: test.timeout},
-				Intake:    request.NewIntake(0),
+				Intake:    request.NewDefaultIntake(),
 				Logger:    zap.NewNop(),
 			},
 		}

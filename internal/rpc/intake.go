@@ -22,10 +22,6 @@ const (
 	// and its call take as many copies again as the same request takes over gRPC.
 	jsonWeight = 2
 
-	// innerIntakeFactor makes the share of one in-process connection as large as the whole intake
-	// of the clients.
-	innerIntakeFactor = 4
-
 	// The windows of net/http's streams are 1/windowDivisor of the intake, and at most
 	// maxFixedWindow. A waiting request fills its window, so about 1,800 requests can wait.
 	windowDivisor  = 256
@@ -55,7 +51,7 @@ func (s *Server) fixedWindow() int64 {
 func (s *Server) reserveJSON(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		length := s.measureJSON(r)
-		switch isSmall := length <= request.LargeRequest; {
+		switch isSmall := length <= request.SmallRequest; {
 		case isSmall && r.Header.Get("Upgrade") != "":
 			s.serveUpgrade(next, w, r)
 			return

@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/encoding/gzip"
 
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
@@ -30,6 +31,11 @@ import (
 
 // largeBytes is about the size of the large requests, and intakeBytes has room for eight of them.
 const largeBytes, intakeBytes = 500_000, 4 << 20
+
+// intakeOf returns an intake in which requests may reserve limit bytes.
+func intakeOf(limit int64) *request.Intake {
+	return request.NewIntake(machine.DivideMemory(16*limit, machine.Memory{}))
+}
 
 // uploads is a server whose handlers hold large requests until proceed is closed.
 type uploads struct {
@@ -150,7 +156,7 @@ func forEachUploadWay(t *testing.T, test func(*testing.T, *uploads, uploadWay)) 
 func startUploads(t *testing.T, hasHTTP bool) *uploads {
 	ca := servertest.NewAuthority(t, "authority")
 	u := &uploads{
-		pipes: newPipes(), client: ca.ClientConfig(nil), intake: request.NewIntake(intakeBytes),
+		pipes: newPipes(), client: ca.ClientConfig(nil), intake: intakeOf(intakeBytes),
 		proceed: make(chan struct{}),
 	}
 	u.client.ServerName = "s"
@@ -210,8 +216,27 @@ func TestLargeRequestsTakeTurns(t *testing.T) {
 		results := u.sendLarge(t, way, senders, 1, unlimited)
 		require.LessOrEqual(t, u.serving.Load(), int64(intakeBytes/largeBytes))
 		require.Less(t, u.written.Load(), int64(intakeBytes+senders*100_000))
-		require.NoError(t, way(t, u, unlimited)(50_000))
+		require.NoError(t, way(t, u, unlimited)(10_000))
 		u.requireAllSucceed(t, results)
+	})
+}
+
+// TestRequestsBelowAWindowTakeTurns: a request reserves memory even if it can arrive unasked.
+func TestRequestsBelowAWindowTakeTurns(t *testing.T) {
+	forEachUploadWay(t, func(t *testing.T, u *uploads, way uploadWay) {
+		other, _ := u.intake.Claim(request.Upload{Connection: "a", Bytes: intakeBytes / 2})
+		other.Complete()
+		rest, _ := u.intake.Claim(request.Upload{Connection: "b", Bytes: intakeBytes / 2})
+		rest.Complete()
+		defer rest.Release()
+
+		send, result := way(t, u, unlimited), make(chan error)
+		go func() { result <- send(60_000) }()
+		synctest.Wait()
+		require.EqualValues(t, 1, u.intake.Waiting())
+
+		other.Release()
+		require.NoError(t, <-result)
 	})
 }
 
@@ -229,7 +254,7 @@ func TestOneConnectionGetsAQuarter(t *testing.T) {
 // TestStalledUploads: clients that stop sending lose their memory to one that waits.
 func TestStalledUploads(t *testing.T) {
 	forEachUploadWay(t, func(t *testing.T, u *uploads, way uploadWay) {
-		u.sendLarge(t, way, intakeBytes/largeBytes, 1, 150_000)
+		u.sendLarge(t, way, 3*intakeBytes/largeBytes, 1, 150_000)
 		close(u.proceed)
 		require.NoError(t, way(t, u, unlimited)(largeBytes))
 		require.Positive(t, u.intake.Refused())
@@ -253,6 +278,7 @@ func TestFullIntake(t *testing.T) {
 			claim, _ := u.intake.Claim(request.Upload{
 				Connection: new(int), Bytes: intakeBytes / 4, Window: request.LargeRequest, Abort: func() {},
 			})
+			claim.Complete()
 			defer claim.Release()
 		}
 		err := way(t, u, unlimited)(largeBytes)
@@ -264,7 +290,7 @@ func TestFullIntake(t *testing.T) {
 // not.
 func TestSocketMessages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		intake := request.NewIntake(1 << 20)
+		intake := intakeOf(1 << 20)
 		s := &Server{cfg: Config{Intake: intake, Live: live.New(live.Settings{})}}
 		other, _ := intake.Claim(request.Upload{Connection: "other", Bytes: 1 << 20})
 

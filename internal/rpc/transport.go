@@ -24,6 +24,7 @@ func (s *Server) newTransport() *transport.Server {
 	return transport.New(transport.Config{
 		MaxRecvBytes:         func() int { return MaxMessageBytes(s.cfg.Live.Load()) },
 		IntakeFor:            s.intakeFor,
+		DecodedSizeOf:        decodedSizeOf,
 		MaxConcurrentStreams: s.cfg.MaxConcurrentStreams,
 		KeepAlive:            s.cfg.KeepAlive,
 		OnSent:               func(bytes int) { s.metrics.sent.Add(float64(bytes)) },
@@ -103,6 +104,9 @@ type NonBlockingCall struct {
 // Respond, Fail or RunHandler.
 type NonBlockingHandler func(NonBlockingCall) bool
 
+// MaxNonBlockingMessage is the largest message that a NonBlockingHandler gets, in bytes.
+const MaxNonBlockingMessage = transport.MaxCallMessage
+
 // Room is the free space that a NonBlockingHandler needs around a message; see transport.Room.
 type Room = transport.Room
 
@@ -136,6 +140,9 @@ func (s *Server) HandleNonBlocking(method string, room Room, serve NonBlockingHa
 		return serve(call)
 	})
 }
+
+// IsRepeated reports whether a handler serves a NonBlockingCall after its RepeatInHandler.
+func IsRepeated(ctx context.Context) bool { return transport.IsRepeated(ctx) }
 
 // unknownRequest is the CallDescriber of a call that failed before its request was decoded, or by a
 // panic.

@@ -66,7 +66,7 @@ func newServing(
 	return &serving{
 		handshakes:     handshakes,
 		responseBudget: budget,
-		intake:         request.NewIntake(r.settings.memory.Requests()),
+		intake:         request.NewIntake(r.settings.memory),
 		stopping:       stopping,
 		hub: watch.New(r.storage.state, watch.Options{
 			QueueBytes:       int(r.cfg.WatchQueueBytes),

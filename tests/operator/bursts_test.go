@@ -68,6 +68,9 @@ const (
 	burstConnections = 50
 	// slowRate is the speed of a slow sender's line, in bytes per second.
 	slowRate = 50_000
+	// frameBytes is the size of an HTTP/2 frame. Bursts of smaller requests test their number, so
+	// slow senders begin all of them.
+	frameBytes = 16 << 10
 )
 
 // listBursts returns a burst just below and one just above each threshold, from fast and from slow
@@ -103,8 +106,11 @@ func (o *operator) sendBurst(m *machine, b burst, isSlow bool) {
 	request, err := proto.Marshal(b.request)
 	require.NoError(o.t, err)
 	var options []grpc.DialOption
-	if isSlow { // each connection has a few requests on their way
-		options, b.count = append(options, grpc.WithContextDialer(dialSlowly)), min(b.count, 4*burstConnections)
+	if isSlow {
+		options = append(options, grpc.WithContextDialer(dialSlowly))
+	}
+	if isSlow && len(request) > frameBytes { // each connection has a few requests on their way
+		b.count = min(b.count, 4*burstConnections)
 	}
 	o.site.Note("Clients send %d requests of %d bytes to %s (slowly: %v).", b.count, len(request), m.Name, isSlow)
 

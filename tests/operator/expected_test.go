@@ -37,9 +37,6 @@ type expectedFailure struct {
 // entry. An entry that no longer occurs does no harm, but would hide the fault's return.
 var expectedFailures = []expectedFailure{
 	// Load and clients.
-	{fairShare, `burst:.*/fast/|burst:txn-ops`, `status 137|out of memory|is stopped`, "a burst uses up the memory"},
-	{goodAdvice, `burst:.*/fast/|burst:txn-ops`, `does not serve`, "a burst makes a member thrash"},
-	{fairShare, `burst:.*/slow/`, `is stopped: its put of 100 KB`, "slow uploads stop all other large writes"},
 	{endedAccess, `same-password`, `its watch has ended`, "setting the same password ends the user's watches"},
 }
 

@@ -32,8 +32,8 @@ var memoryTime = flag.Duration("memory-time", 0, "how long each load of TestMemo
 
 const memoryLimit = 512 << 20
 
-// TestMemoryLimit: members with a memory limit survive a slow read replica and bursts of large
-// writes, and no write fails before it has waited for as long as the manual says.
+// TestMemoryLimit: members with a memory limit survive a slow read replica and bursts of
+// writes, and no large write fails before it has waited for as long as the manual says.
 func TestMemoryLimit(t *testing.T) {
 	if *memoryTime == 0 {
 		t.Skip("needs -memory-time; make test-robustness runs it")
@@ -45,6 +45,7 @@ func TestMemoryLimit(t *testing.T) {
 			writeBesideSlowReplica(t, writers)
 		})
 	}
+	t.Run("each size", putsOfEachSize)
 	t.Run("large puts", func(t *testing.T) {
 		t.Parallel()
 		putInBursts(t)
@@ -162,7 +163,7 @@ func putInBursts(t *testing.T) {
 			require.NoError(t, err, "%d senders, %s", senders, way.name)
 		}
 		t.Logf("%d senders, %s: %v, %d waited too long, peak %d MiB",
-			senders, way.name, time.Since(burstBegun), overdue.Load(), peakMiB(t, member))
+			senders, way.name, time.Since(burstBegun), overdue.Load(), peakMiB(t, member.Pid()))
 
 		newest, err := kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("other")})
 		require.NoError(t, err)
@@ -206,12 +207,12 @@ func randomBytes(n int) []byte {
 func requireSurvival(t *testing.T, m *harness.Server) {
 	last, died := m.Died()
 	require.False(t, died, "%v has died: %s", m, last)
-	t.Logf("%v: peak %d MiB", m, peakMiB(t, m))
+	t.Logf("%v: peak %d MiB", m, peakMiB(t, m.Pid()))
 }
 
-// peakMiB returns the highest resident memory of a member so far, which includes its program.
-func peakMiB(t *testing.T, m *harness.Server) (mib int) {
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", m.Pid()))
+// peakMiB returns the highest resident memory of a process so far, which includes its program.
+func peakMiB(t *testing.T, pid int) (mib int) {
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	require.NoError(t, err)
 	_, line, _ := strings.Cut(string(status), "VmHWM:")
 	var kib int

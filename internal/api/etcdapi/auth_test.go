@@ -580,6 +580,65 @@ func TestLongPasswords(t *testing.T) {
 	requireText(t, rpctypes.ErrGRPCPermissionDenied, err)
 }
 
+// TestOvertakenWrites: a write succeeds with its second entry, even if a change of users enters the
+// log before each of its entries. It is checked by the rights at the time of that entry.
+func TestOvertakenWrites(t *testing.T) {
+	start := func(t *testing.T) *secured {
+		s := newSecured(t)
+		grant := &pb.AuthRoleGrantPermissionRequest{
+			Name: "r", Perm: &authpb.Permission{PermType: authpb.Permission_WRITE, Key: []byte("k")},
+		}
+		s.apply(&pb.InternalRaftRequest{AuthRoleGrantPermission: grant, Header: rootHeader()})
+		return s
+	}
+	put := func(s *secured) error { return errorOf(s.kv.Put(s.u, &pb.PutRequest{Key: []byte("k")})) }
+
+	for name, write := range map[string]func(*secured) error{
+		"in a handler": put,
+		"on the reader": func(s *secured) error {
+			s.kv, _, _ = s.nonBlockingClient()
+			defer func() { require.EqualValues(t, 1, s.member.writes.Load()) }()
+			return put(s)
+		},
+		"the revocation of a lease": func(s *secured) error {
+			require.NoError(t, errorOf(s.lease.LeaseGrant(s.root, &pb.LeaseGrantRequest{ID: 7, TTL: 60})))
+			s.apply(&pb.InternalRaftRequest{
+				Txn: parse(t, &pb.TxnRequest{}, `success:{request_put:{key:"k" lease:7}}`), Header: rootHeader(),
+			})
+			return errorOf(s.lease.LeaseRevoke(s.u, &pb.LeaseRevokeRequest{ID: 7}))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s, entries := start(t), 0
+			s.member.beforeWrite = func() {
+				if entries++; entries < 10 {
+					role := &pb.AuthRoleAddRequest{Name: fmt.Sprint("role", entries)}
+					s.apply(&pb.InternalRaftRequest{AuthRoleAdd: role, Header: rootHeader()})
+				}
+			}
+
+			require.NoError(t, write(s))
+			require.Equal(t, 2, entries)
+		})
+	}
+
+	t.Run("a right is withdrawn before the second entry", func(t *testing.T) {
+		s := start(t)
+		changes := []*pb.InternalRaftRequest{
+			{Header: rootHeader(), AuthRoleAdd: &pb.AuthRoleAddRequest{Name: "other"}},
+			{Header: rootHeader(), AuthUserRevokeRole: &pb.AuthUserRevokeRoleRequest{Name: "u", Role: "r"}},
+		}
+		s.member.beforeWrite = func() {
+			s.apply(changes[0])
+			changes = changes[1:]
+		}
+		requireText(t, rpctypes.ErrGRPCPermissionDenied, put(s))
+		require.Empty(t, changes)
+	})
+}
+
+func rootHeader() *pb.RequestHeader { return &pb.RequestHeader{Username: "root", AuthRevision: 99} }
+
 // signedAt is a source of signed tokens, which contain the revision of users and roles at which
 // they were issued.
 type signedAt struct {

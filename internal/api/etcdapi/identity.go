@@ -3,6 +3,7 @@ package etcdapi
 import (
 	"context"
 	"errors"
+	"math"
 	"strings"
 	"time"
 
@@ -306,20 +307,29 @@ func (s *Services) leaseChecker(ctx context.Context, kind auth.Access) (check fu
 // the request is applied. If the request is rejected then, for example because a permission is
 // missing, propose returns the rejection as an error.
 func (s *Services) propose(ctx context.Context, req *pb.InternalRaftRequest) (request.Result, error) {
-	for {
-		who, _, err := s.caller(ctx)
-		if err != nil {
-			return request.Result{}, err
-		}
-		if res, err := s.proposeAs(ctx, who, req); !s.wasOvertaken(ctx, who.Revision, res) {
-			return res, err
-		}
+	who, _, err := s.caller(ctx)
+	if err != nil {
+		return request.Result{}, err
 	}
+	if res, err := s.proposeAs(ctx, who, req); !s.wasOvertaken(ctx, who.Revision, res) {
+		return res, err
+	}
+
+	who.Revision = anyAuthRevision
+	return s.proposeAs(ctx, who, req)
 }
+
+// anyAuthRevision is the auth revision of a repeated request. Dolmen and etcd reject only older
+// revisions, so they check the request by the rights that its user has when it is applied. With the
+// member's own revision, a series of changes would overtake each repetition at a distant member.
+//
+// A first attempt must not use it. Its rejection is what stops a member that lags from accepting
+// a token which the cluster has withdrawn.
+const anyAuthRevision = math.MaxInt64
 
 // wasOvertaken reports whether a request was rejected only because a change of users or roles has
 // entered the log before it. revision is the auth revision in the request. Such a request has had
-// no effect, and is proposed again with the caller's present rights. etcd leaves that to clients,
+// no effect, and is proposed once more, with anyAuthRevision. etcd leaves that to clients,
 // but most do not repeat it, and so fail whenever an unrelated user is added.
 //
 // A signed token has a fixed revision, so its client must still log in again.

@@ -58,9 +58,6 @@ func (s *Services) RegisterNonBlocking(server *rpc.Server) {
 // tryWrite decodes a small write with decode, one of writeDecoders, and begins it on the goroutine
 // that reads its connection. If tryWrite returns false, the gRPC handler executes the write.
 func (s *Services) tryWrite(c rpc.NonBlockingCall, decode func(message []byte) *earlyWrite) bool {
-	if len(c.Message()) > maxNonBlockingWrite {
-		return false
-	}
 	w := decode(c.Message())
 	if w == nil { // the request needs the protobuf library for decoding, or only reads
 		return false

@@ -16,6 +16,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/member/prefixes"
 	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 	"github.com/dolmen-io/dolmen/internal/request"
+	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
@@ -104,5 +105,5 @@ func (w *write) waitsForRate(err error) bool {
 		return put.GetLease() != 0 && bytes.HasSuffix(put.GetKey(), fmt.Appendf(nil, "/%x", put.GetLease()))
 	}
 	return slices.ContainsFunc(w.req.Txn.GetSuccess(), putsLockKey) && refusal.ReasonOf(err) == refusal.Rate &&
-		proto.Size(w.req.Txn) <= maxNonBlockingWrite
+		proto.Size(w.req.Txn) <= rpc.MaxNonBlockingMessage
 }

@@ -62,6 +62,8 @@ type member struct {
 	catchUp func()
 	// beforeLogin runs before a login is applied.
 	beforeLogin func()
+	// beforeWrite runs before a put or a revocation of a lease is applied.
+	beforeWrite func()
 	credentials Credentials
 	full        bool
 
@@ -142,6 +144,10 @@ func (m *member) WriteStages(index uint64, _ time.Time) request.Stages {
 }
 
 func (m *member) apply(req *pb.InternalRaftRequest) (request.Result, error) {
+	if m.beforeWrite != nil && (req.Put != nil || req.LeaseRevoke != nil) {
+		m.beforeWrite()
+	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	index := m.state.Applied().Index + 1

@@ -19,6 +19,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/request"
+	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
@@ -34,7 +35,7 @@ var nonBlockingWrites = []struct {
 	{&pb.PutRequest{Key: []byte("a"), Lease: 99}, true},
 	{&pb.PutRequest{Value: []byte("1")}, false},
 	{&pb.PutRequest{Key: []byte("a"), Value: []byte("1"), IgnoreValue: true}, false},
-	{&pb.PutRequest{Key: []byte("large"), Value: make([]byte, maxNonBlockingWrite)}, false},
+	{&pb.PutRequest{Key: []byte("large"), Value: make([]byte, rpc.MaxNonBlockingMessage)}, false},
 	{&pb.LeaseGrantRequest{ID: 7, TTL: 60}, true},
 	{&pb.LeaseGrantRequest{ID: 7, TTL: 60}, true},
 	{&pb.LeaseGrantRequest{ID: 8, TTL: math.MaxInt64}, true},

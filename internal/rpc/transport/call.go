@@ -16,6 +16,7 @@ import (
 
 // serveRequest runs the request of a stream, on a worker goroutine.
 func (st *stream) serveRequest() {
+	defer st.charge.Release()
 	if !st.beginHandler() {
 		return
 	}
@@ -95,10 +96,14 @@ func (st *stream) callUnary(ctx context.Context) error {
 		}
 		return err
 	}
+	if err := st.chargeHandler(data); err != nil {
+		return err
+	}
 
 	decode := func(v any) error { return DecodeRequest(data, v) }
 	m := st.method
 	resp, err := m.unary(m.service, ctx, decode, st.c.srv.cfg.Unary)
+	st.charge.Release() // before the client can send its next write
 	if err != nil {
 		return err
 	}
@@ -311,8 +316,11 @@ type callContext struct {
 
 // Value implements context.Context.
 func (c *callContext) Value(key any) any {
-	if key == (checkedKey{}) {
+	switch key.(type) {
+	case checkedKey:
 		return c.st.early.checked
+	case repeatedKey:
+		return c.st.early.isRepeated
 	}
 	if v := c.Context.Value(key); v != nil {
 		return v

@@ -13,6 +13,9 @@ import (
 // call keeps its claim until it is answered. A streaming call may last for ever, so it keeps the
 // claim only until the message is complete.
 
+// waitingBytes is the memory of a waiting request besides its data: its stream and its goroutine.
+const waitingBytes = 8 << 10
+
 // isUnary reports whether the stream is a call of a unary method.
 func (st *stream) isUnary() bool { return st.method != nil && st.method.unary != nil }
 
@@ -26,7 +29,7 @@ func (st *stream) claimMessage() {
 
 	var claim *request.Claim // guarded by the lock
 	claim, isGranted := st.c.intake.Claim(request.Upload{
-		Connection: st.c, Bytes: int64(size), Window: streamWindow,
+		Connection: st.c, Bytes: int64(size), Window: min(int64(size)+waitingBytes, streamWindow),
 		Abort: func() {
 			st.c.mu.Lock()
 			defer st.c.mu.Unlock()

@@ -14,6 +14,10 @@ import (
 // handler. It is also the context of that work. The work must not block, so Done returns nil.
 type Call stream
 
+// MaxCallMessage is the largest message of a Call, in bytes. Decoding and copying a larger one
+// would delay the other requests of the connection.
+const MaxCallMessage = 32 << 10
+
 // earlyStart is the additional state of a stream whose request starts as a Call.
 type earlyStart struct {
 	// The reader sets message and begun before it calls the NonBlockingHandler. That handler may
@@ -23,6 +27,9 @@ type earlyStart struct {
 
 	// checked is set by MarkChecked, on the reader and before the handler begins.
 	checked bool
+
+	// isRepeated is set by RepeatInHandler, before the handler begins.
+	isRepeated bool
 
 	// unused is true if the response is in the output buffer and the connection no longer refers to
 	// the stream; see Release.
@@ -125,6 +132,8 @@ func Checked(ctx context.Context) bool {
 // block. If encoding the message panics, the message's reservation is released, and the caller can
 // still Fail the call.
 func (c *Call) Respond(v Marshaler) {
+	c.charge.Release()
+
 	encoded := false
 	defer func() {
 		if !encoded {
@@ -176,10 +185,26 @@ func (c *conn) endBatched() {
 // RunHandler passes the call to the method's handler, on a worker.
 func (c *Call) RunHandler() { c.c.srv.runOnWorker((*stream)(c)) }
 
+// RepeatInHandler is RunHandler for a call whose first attempt has failed.
+func (c *Call) RepeatInHandler() {
+	c.early.isRepeated = true
+	c.RunHandler()
+}
+
+type repeatedKey struct{}
+
+// IsRepeated reports whether a handler's context is that of a call from RepeatInHandler.
+func IsRepeated(ctx context.Context) bool {
+	isRepeated, _ := ctx.Value(repeatedKey{}).(bool)
+	return isRepeated
+}
+
 // Fail ends the call with an error status. It may be called once, on any goroutine, and does not
 // block.
 func (c *Call) Fail(s *status.Status) {
 	st := (*stream)(c)
+	st.charge.Release()
+
 	st.c.mu.Lock()
 	defer st.c.mu.Unlock()
 	st.finish(s)
@@ -188,14 +213,28 @@ func (c *Call) Fail(s *status.Status) {
 // startRequest starts a stream's NonBlockingHandler, or its handler. Called by the reader, without
 // the lock.
 func (c *conn) startRequest(st *stream) {
-	if m := st.method; m != nil && m.nonBlocking != nil && st.compressor == nil {
-		// Only the reader uses messages until the handler runs, so no lock is needed.
-		if in := &st.inbox; in.err == nil && len(in.messages) == 1 && in.messages[0].compressed == 0 {
-			st.early.message, st.early.begun = in.messages[0].data, true
-			if m.nonBlocking((*Call)(st)) {
-				return
-			}
-		}
+	if !st.mayStartAsCall() {
+		c.srv.runOnWorker(st)
+		return
 	}
-	c.srv.runOnWorker(st)
+
+	st.early.message, st.early.begun = st.inbox.messages[0].data, true
+	if err := st.chargeCall(st.early.message); err != nil {
+		st.finishWithError(err)
+		return
+	}
+	if isTaken := st.method.nonBlocking((*Call)(st)); !isTaken {
+		c.srv.runOnWorker(st)
+	}
+}
+
+// mayStartAsCall reports whether the request can go to a NonBlockingHandler. Only the reader uses
+// the messages until the handler runs, so no lock is needed.
+func (st *stream) mayStartAsCall() bool {
+	in := &st.inbox
+	if st.method == nil || st.method.nonBlocking == nil || in.err != nil || len(in.messages) != 1 {
+		return false
+	}
+	m := in.messages[0]
+	return st.compressor == nil && m.compressed == formatPlain && len(m.data) <= MaxCallMessage
 }

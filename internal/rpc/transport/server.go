@@ -118,6 +118,11 @@ type Config struct {
 	// connections share one of the default size.
 	IntakeFor func(net.Addr) *request.Intake
 
+	// DecodedSizeOf returns nil unless the calls of a unary method count as writes in the intake.
+	// Its result tells how many bytes a decoded message takes besides its content. DecodedSizeOf
+	// may be nil.
+	DecodedSizeOf func(method string) func(message []byte) int64
+
 	// MaxConcurrentStreams is the maximum number of open streams on a connection. 0 means no limit.
 	MaxConcurrentStreams uint32
 
@@ -160,6 +165,7 @@ type method struct {
 	unary       grpc.MethodHandler // nil for a stream
 	nonBlocking NonBlockingHandler // nil if requests start in a handler
 	room        Room
+	decodedSize func(message []byte) int64 // see Config.DecodedSizeOf
 	stream      *grpc.StreamDesc
 }
 
@@ -213,8 +219,11 @@ func New(cfg Config) *Server {
 		cfg.OnReceived = func(int) {}
 	}
 	if cfg.IntakeFor == nil {
-		intake := request.NewIntake(0)
+		intake := request.NewDefaultIntake()
 		cfg.IntakeFor = func(net.Addr) *request.Intake { return intake }
+	}
+	if cfg.DecodedSizeOf == nil {
+		cfg.DecodedSizeOf = func(string) func([]byte) int64 { return nil }
 	}
 	if cfg.clock == nil {
 		cfg.clock = time.Now
@@ -260,7 +269,7 @@ func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	for i := range desc.Methods {
 		m := &desc.Methods[i]
 		full := "/" + desc.ServiceName + "/" + m.MethodName
-		s.methods[full] = &method{full: full, service: impl, unary: m.Handler}
+		s.methods[full] = &method{full: full, service: impl, unary: m.Handler, decodedSize: s.cfg.DecodedSizeOf(full)}
 	}
 	for i := range desc.Streams {
 		d := &desc.Streams[i]

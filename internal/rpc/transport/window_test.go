@@ -8,6 +8,7 @@ import (
 	"golang.org/x/net/http2"
 	testpb "google.golang.org/grpc/interop/grpc_testing"
 
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
@@ -169,7 +170,7 @@ func TestWideWindowsBoundUnreadData(t *testing.T) {
 
 // TestWideWindowsNeedMemory: the connections of a server with little memory keep narrow windows.
 func TestWideWindowsNeedMemory(t *testing.T) {
-	intake := request.NewIntake(1 << 20)
+	intake := request.NewIntake(machine.DivideMemory(16<<20, machine.Memory{}))
 	u := newUploader(t, func(c *Config) { c.IntakeFor = func(net.Addr) *request.Intake { return intake } })
 	u.begin(requestOfSize(100_000))
 	u.awaitAnswers()

@@ -38,6 +38,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
@@ -77,6 +78,9 @@ type GRPCConfig struct {
 	// RequestBytes limits the size of a message to a member, and ResponseBytes the size of a
 	// message from a member.
 	RequestBytes, ResponseBytes int
+
+	// Intake bounds the memory of the clients' requests. It may be nil; see rpc.Config.
+	Intake *request.Intake
 
 	// Namespace is a key prefix that the proxy adds in requests and removes in responses.
 	Namespace string
@@ -258,6 +262,7 @@ func (g *GRPCProxy) newServer() (err error) {
 	limits := live.Settings{MaxRequestBytes: g.cfg.RequestBytes, MaxTxnOps: math.MaxInt, SlowRequest: math.MaxInt64}
 	c := rpc.Config{
 		Live:                 live.New(limits),
+		Intake:               g.cfg.Intake,
 		MaxConcurrentStreams: g.cfg.MaxConcurrentStreams,
 		KeepAlive:            g.cfg.KeepAlive,
 		ElectionTimeout:      leaderInterval,
@@ -278,6 +283,7 @@ func (g *GRPCProxy) newServer() (err error) {
 		longLived: newLongLivedConn(g.longLivedClient.ActiveConnection(), g.cfg.OpenTimeout, g.cfg.Logger),
 		options: []grpc.CallOption{
 			grpc.MaxCallSendMsgSize(g.cfg.RequestBytes), grpc.MaxCallRecvMsgSize(g.cfg.ResponseBytes),
+			rpc.WithExactBuffers(),
 		},
 		decodeAll:   g.cfg.LogCalls,
 		revocations: g.revocations,

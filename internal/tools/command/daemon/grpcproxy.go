@@ -9,6 +9,7 @@ import (
 	"math"
 	"net"
 	"path/filepath"
+	"runtime/debug"
 	"strings"
 	"sync"
 	"time"
@@ -20,9 +21,11 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
+	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/proxy"
 )
@@ -84,6 +87,7 @@ It runs until a signal stops it. --metrics-addr and --listen-addr also serve /he
 			}
 			hasEndpoints := cmd.Flags().Changed("endpoints")
 			return serve(p, level, func(ctx context.Context, lg *zap.Logger) error {
+				f.limitMemory(machine.ProcessMemory(), p.Environ)
 				return f.run(ctx, lg, hasEndpoints)
 			})
 		},
@@ -183,6 +187,18 @@ func (f *proxyFlags) lendsCertificate() bool {
 	host, _, err := net.SplitHostPort(trimScheme(f.listen))
 	isLocal := err == nil && config.IsLoopback(host)
 	return f.members.certFile != "" && f.clients.certs.TrustedCAFile == "" && !isLocal
+}
+
+// limitMemory fits the requests in flight and Go's heap to the memory of the process, as a member
+// does by default.
+func (f *proxyFlags) limitMemory(has machine.Memory, environ []string) {
+	budget := machine.DivideMemory(0, has)
+	f.proxy.Intake = request.NewIntake(budget)
+
+	const usesMalloc = false
+	if limit := memoryLimit(budget, usesMalloc, has, environ); limit > 0 {
+		debug.SetMemoryLimit(limit)
+	}
 }
 
 // run serves clients until ctx ends. hasEndpoints says that the user has set --endpoints, which the
