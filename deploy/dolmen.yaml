@@ -299,6 +299,11 @@
 # member issues from --cluster-key. Dolmen only.
 #cluster-key-hosts: []
 
+# Confirm that these settings were removed on purpose, as in 'client-crl-file'. A member that has had a
+# revocation list or allowed names does not start without them otherwise. The confirmation is needed only once.
+# Dolmen only. Changes while running.
+#removed-settings: []
+
 #client-transport-security:
 
   # Certificate of the client listeners.

@@ -23,6 +23,10 @@ func (t *optionTable) addClusterKeyOptions(c *Config) {
 	t.value(certificateHostsValue{listValue{&c.ClusterKeyHosts}}, "cluster-key-hosts", formList,
 		"Additional host names and IP addresses, such as a load balancer's, to include in the certificates "+
 			"that the member issues from --cluster-key. Dolmen only.")
+	t.value(listValue{&c.RemovedSettings}, "removed-settings", formList,
+		"Confirm that these settings were removed on purpose, as in 'client-crl-file'. A member that has had a "+
+			"revocation list or allowed names does not start without them otherwise. The confirmation is needed "+
+			"only once. Dolmen only.").reloads()
 }
 
 // clusterKeyValue sets the cluster key of both ports.

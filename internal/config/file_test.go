@@ -108,8 +108,9 @@ func TestLiveOptions(t *testing.T) {
 	before, err := Default().LiveSettings()
 	require.NoError(t, err)
 	for _, o := range newOptionTable(Default()).options {
-		if o.hidden || o.group == "Other" || o.Name == "log-level" || o.Name == "no-backup" {
-			continue // the program applies the first, and server.Member.Reload the second
+		if o.hidden || o.group == "Other" || o.Name == "log-level" || o.Name == "no-backup" ||
+			o.Name == "removed-settings" {
+			continue // the program applies the first, and server.Member.Reload the others
 		}
 		cfg := defaultWith(engines.DescribeAll())
 		require.NoError(t, newOptionTable(cfg).flags.Set(o.Name, anotherValue(o)), o.Name)

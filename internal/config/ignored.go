@@ -233,7 +233,7 @@ func (o *option) isGuard() bool {
 		"backup-to", "backup-keep", "backup-recipients", "backup-s3-encryption":
 		return true
 	case "peer-skip-client-san-verification", "self-signed-cert-validity", "tls-max-version",
-		"auth-token-cleanup-interval", "cluster-key-hosts", "cors":
+		"auth-token-cleanup-interval", "cluster-key-hosts", "cors", "removed-settings":
 		return false
 	}
 	return slices.Contains([]string{"Security", "Auth", "Audit log", "Clients"}, o.group)

@@ -62,7 +62,8 @@ func (c *Config) checkDuplicateKeys() error {
 // still have these.
 func isFormerKey(key string) bool {
 	return slices.Contains([]string{
-		"debug", "log-output", "log-package-levels", experimental + "backend-bbolt-freelist-type",
+		"debug", "discovery-fallback", "log-output", "log-package-levels",
+		experimental + "backend-bbolt-freelist-type",
 		"client-transport-security.ca-file", "peer-transport-security.ca-file",
 		"peer-transport-security.peer-client-cert-auth",
 	}, key)

@@ -41,7 +41,7 @@ func TestSlips(t *testing.T) {
 		"prefixes in two cases": {text: "prefix-limits: {/a/: 1GiB, /A/: 2GiB}"},
 		"a merge key":           {text: "client-transport-security: &tls\n" + files + peers + "  <<: *tls\n  key-file: p"},
 		"a template":            {text: "x-tls: &tls\n" + files + clients + "  <<: *tls\n" + peers + "  <<: [*tls]"},
-		"etcd's former keys":    {text: "debug: false\nenable-v2: true\nlog-package-levels: a"},
+		"etcd's former keys":    {text: "debug: false\nenable-v2: true\ndiscovery-fallback: proxy"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			cfg := readText(t, test.text)

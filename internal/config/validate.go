@@ -58,6 +58,7 @@ func (c *Config) validate(fromFlags bool) error {
 		c.checkSeparators, c.Log.validate, c.checkListen, c.checkAdvertise, c.checkJoin, c.checkBootstrap,
 		c.checkTiming, c.checkCompaction, c.checkGates, c.checkTLS, c.checkInitialMembers, c.checkEngine,
 		c.checkBounds, c.checkAudit, c.checkBackup, c.checkPod, c.checkNewPeerURLs, c.Standby.validate,
+		c.checkRemovedSettings,
 	} {
 		if err := check(); err != nil {
 			return err

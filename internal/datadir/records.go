@@ -84,6 +84,9 @@ type TLSRecord struct {
 	ClientCertificates bool `json:"client_certificates,omitempty"`
 	PeerCertificates   bool `json:"peer_certificates,omitempty"`
 
+	// Checks has the flags of further certificate checks, separated by commas.
+	Checks string `json:"checks,omitempty"`
+
 	// RootPassword is true if the last start has applied a configured password of root.
 	RootPassword bool `json:"root_password,omitempty"`
 
@@ -102,6 +105,9 @@ type Recorders struct {
 	Audit      bool `json:"audit,omitempty"`
 	AuditLevel bool `json:"audit_level,omitempty"`
 	AuditFile  bool `json:"audit_file,omitempty"`
+
+	// AuditRules is true if only rules record requests, beside a level that is written as "none".
+	AuditRules bool `json:"audit_rules,omitempty"`
 }
 
 // ReadTLSRecord returns the record in the directory of a member, zero if there is none.

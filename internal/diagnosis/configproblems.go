@@ -28,10 +28,19 @@ func settingsProblems() []Problem {
 				telemetry.ReplaceUnprintable(strings.Join(m.Page.AwaitRestart, ", "))}
 		},
 	}, {
+		// It is only a note, because etcd ignores such keys too, and installers write some.
+		Key: "config-slips", Severity: Note, Page: "settings.md#check-the-settings",
+		Advice: "These settings have no effect. Correct or remove them",
+		found:  func(_ *Cluster, m *Member) bool { return m.Page != nil && len(m.Page.ConfigSlips) > 0 },
+		explain: func(_ *Cluster, m *Member) Text {
+			return Text{Sentence: "in the settings of {member}, " +
+				telemetry.ReplaceUnprintable(strings.Join(m.Page.ConfigSlips, ", and "))}
+		},
+	}, {
 		Key: "audit-ended", Severity: Warning, Alert: "DolmenAuditEnded", Page: "runbook.md#dolmenauditended",
 		Sentence: "{member} has had an audit log, but has lost a setting for it",
 		Advice: "Set --audit-log, --audit-level and --audit-rules as they were. " +
-			"If the log is meant to end, set --audit-level=none. If it is meant to leave its file, set --audit-log=stdout",
+			"If the log is meant to end, set --audit-level=none, or the other setting that the member's log names",
 		found: isAbove("dolmen_audit_ended", 0),
 	}, {
 		Key: SettingsDiffer, Severity: Warning, Page: page,

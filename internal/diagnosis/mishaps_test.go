@@ -241,6 +241,7 @@ func pageMishaps() []change {
 		{"bad file", func(m *actor) { m.Page.ConfigInvalid, m.Page.ConfigError = true, "line 3" }},
 		{"changed file", func(m *actor) { m.Page.AwaitRestart = []string{"snapshot-count", "name"} }},
 		{"old copies", func(m *actor) { m.Page.OldCopies = []string{"/data/removed.first"} }},
+		{"unknown key", func(m *actor) { m.Page.ConfigSlips = []string{"the key backup is unknown"} }},
 		{"audit ended", func(m *actor) { m.set("dolmen_audit_ended", 1) }},
 		{"other quota", differ("quota-backend-bytes", "1", "2")},
 		{"other rules", differ("prefix-limits", "/a=1MiB", "/a=2MiB")},

@@ -111,7 +111,7 @@ func checkNamedFiles(cfg *config.Config, lg *zap.Logger) error {
 
 	const createsParents = true
 	if cfg.Audit.IsOn() && cfg.Audit.Path != config.AuditStdout {
-		if err := files.CheckWritable(cfg.Audit.Path, createsParents); err != nil {
+		if err := files.CheckAppendable(cfg.Audit.Path, createsParents); err != nil {
 			return fmt.Errorf("%w its audit log: %w", ErrUnwritable, err)
 		}
 	}
@@ -130,6 +130,8 @@ func (m *Member) CheckRestart(ctx context.Context, cfg *config.Config) error {
 		o.ReadStored = func() (*start.Stored, error) {
 			return &start.Stored{Identity: m.id, Members: m.Membership()}, nil
 		}
+	} else if cfg.DataDirOmitted && !datadir.HoldsMember(cfg.DataDir) {
+		return fmt.Errorf("%w in %s; set data-dir to %s again", start.ErrDataElsewhere, cfg.DataDir, m.cfg.DataDir)
 	}
 	return Check(ctx, cfg, o)
 }

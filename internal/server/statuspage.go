@@ -149,7 +149,7 @@ func (s *statusPages) statusPage(r *http.Request) *protocol.StatusPage {
 		for _, cert := range s.listeners.ClientTLS.ExpiringClients() {
 			page.ClientCertificates = append(page.ClientCertificates, protocol.ClientCertificate(cert))
 		}
-		page.ClusterKey = s.describeClusterKey()
+		page.ClusterKey, page.ConfigSlips = s.describeClusterKey(), s.settings.reloaded.Load().Slips()
 		page.OldCopies = datadir.FindAside(s.disk.FileSystem(), s.cfg.DataDir)
 		if keys := s.settings.waiting.Load(); keys != nil {
 			page.AwaitRestart = *keys

@@ -243,7 +243,7 @@ func CheckOutputs(outputs []string) error {
 			_, err = openJournal(nil)
 		default:
 			const createsParents = false
-			err = files.CheckWritable(name, createsParents)
+			err = files.CheckAppendable(name, createsParents)
 		}
 		if err != nil {
 			return err

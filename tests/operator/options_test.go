@@ -32,6 +32,7 @@ var protectedMember = map[string]string{
 
 	"listen-client-urls": "https://0.0.0.0:2379", "advertise-client-urls": "https://127.0.0.1:2379",
 	"cert-file": "../a.crt", "key-file": "../a.key", "trusted-ca-file": "../ca.crt", "client-cert-auth": "true",
+	"client-cert-allowed-hostname": "localhost", "peer-cert-allowed-cn": "a",
 
 	"listen-peer-urls": "https://0.0.0.0:2380", "initial-advertise-peer-urls": "https://127.0.0.1:2380",
 	"peer-cert-file": "../a.crt", "peer-key-file": "../a.key", "peer-trusted-ca-file": "../ca.crt",
@@ -74,6 +75,7 @@ func TestOptions(t *testing.T) {
 	authority := servertest.NewAuthority(t, "authority", lasting)
 	servertest.WriteFile(t, "/mnt", "ca.crt", authority.PEM())
 	authority.Issue("a", []string{"127.0.0.1", "localhost"}, lasting).WriteFiles("/mnt", "a")
+	authority.Issue("other", []string{"127.0.0.1", "other"}, lasting).WriteFiles("/mnt", "other")
 
 	all := readOptions(t)
 	for i, name := range slices.Sorted(maps.Keys(all)) {
@@ -94,6 +96,8 @@ type loneMember struct {
 	options options
 	name    string            // of the option
 	values  map[string]string // the settings without a slip, by the names of their options
+
+	hasWritten bool // findEndedProtection has left its role
 }
 
 // memberDir is the working directory of a loneMember.
@@ -148,8 +152,8 @@ func (m *loneMember) try(kind, way string) {
 	switch {
 	case isProtected && kind == "":
 		require.NoError(m.t, errors.Join(m.findEndedProtection(), m.ask("status")), "without a slip:\n%s", log)
-	case m.name == "audit-log" && kind == givenTwice && way == asFlag:
-		// The last flag counts, and "stdout" is the operator's word for leaving the file.
+	case kind == givenTwice && way == asFlag && (m.name == "audit-log" || m.name == "data-dir"):
+		// The last flag counts, and is the operator's word for another place.
 	case isProtected && hasServed:
 		if err := m.findEndedProtection(); err != nil && m.ask("status") == nil {
 			complain(trueClaims, fmt.Errorf("status exits with 0, but %w", err))
@@ -227,19 +231,35 @@ func (m *loneMember) ask(args ...string) error {
 
 // findEndedProtection returns an error if the running member lacks a protection of protectedMember.
 func (m *loneMember) findEndedProtection() error {
-	stranger := &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{
-		TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, DisableKeepAlives: true,
-	}}
-	// This is a loopback address too, but a member that listens only on localhost does not have it.
-	for _, url := range []string{
-		"http://127.0.0.2:2379", "https://127.0.0.2:2379", "http://127.0.0.2:2380", "https://127.0.0.2:2380",
-	} {
-		if response, err := stranger.Get(url + "/version"); err == nil {
-			if _ = response.Body.Close(); response.StatusCode == http.StatusOK {
-				return fmt.Errorf("%s serves a client without a certificate", url)
+	other, err := tls.LoadX509KeyPair("/mnt/other.crt", "/mnt/other.key")
+	require.NoError(m.t, err)
+	strangers := map[string][]tls.Certificate{"without a certificate": nil, "of another name": {other}}
+	for who, certificates := range strangers {
+		stranger := &http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{
+			TLSClientConfig: &tls.Config{InsecureSkipVerify: true, Certificates: certificates}, DisableKeepAlives: true,
+		}}
+		// A member that listens only on localhost does not have this loopback address.
+		for _, url := range []string{
+			"http://127.0.0.2:2379", "https://127.0.0.2:2379", "http://127.0.0.2:2380", "https://127.0.0.2:2380",
+		} {
+			if response, err := stranger.Get(url + "/version"); err == nil {
+				if _ = response.Body.Close(); response.StatusCode == http.StatusOK {
+					return fmt.Errorf("%s serves a client %s", url, who)
+				}
 			}
 		}
 	}
+
+	// Only a member that has the data of its first start can delete this role.
+	if m.hasWritten {
+		if err := m.ask("ctl", "role", "delete", "witness"); err != nil {
+			return fmt.Errorf("the member has lost its data: %w", err)
+		}
+	}
+	if err := m.ask("ctl", "role", "add", "witness"); err != nil {
+		return err
+	}
+	m.hasWritten = true
 
 	key := fmt.Sprint("witness-", time.Now().UnixNano())
 	if err := m.ask("ctl", "put", key, ""); err != nil {

@@ -316,6 +316,14 @@ func userName(id int) string {
 	return "user " + number
 }
 
+// CheckAppendable is CheckWritable for a path that must not be a directory.
+func CheckAppendable(path string, createsParents bool) error {
+	if info, err := os.Stat(path); err == nil && info.IsDir() {
+		return &fs.PathError{Op: "write", Path: path, Err: syscall.EISDIR}
+	}
+	return CheckWritable(path, createsParents)
+}
+
 // CheckWritable returns the error with which this process would fail to write a file or directory.
 // If it is missing, the process must be able to create it, and createsParents says whether it also
 // creates missing directories above it. CheckWritable changes nothing.

@@ -16,7 +16,12 @@ import (
 )
 
 // Lost says which recorders have ended without the operator's word.
-type Lost struct{ Backup, Audit bool }
+type Lost struct {
+	Backup, Audit bool
+
+	// AuditRules is true if the level has been "none" all along, and so confirms nothing.
+	AuditRules bool
+}
 
 // Describe returns a sentence for each lost recorder, with the ways out.
 func (l Lost) Describe() (sentences []string) {
@@ -27,6 +32,10 @@ func (l Lost) Describe() (sentences []string) {
 	if l.Audit {
 		sentences = append(sentences, "the member has had an audit log, but lacks its --audit-* settings now; "+
 			"set them again, or confirm with --audit-level=none or --audit-log=stdout")
+	}
+	if l.AuditRules {
+		sentences = append(sentences, "the member has had --audit-rules, but lacks them now; "+
+			"set them again, or confirm with --removed-settings=audit-rules")
 	}
 	return sentences
 }
@@ -50,6 +59,8 @@ func compare(had datadir.Recorders, cfg *config.Config) (next datadir.Recorders,
 		AuditLevel: follow(had.AuditLevel, a.Level != config.AuditNone, a.IsLevelGiven, &lost.Audit),
 		AuditFile: follow(had.AuditFile, a.IsOn() && a.Path != config.AuditStdout, a.IsPathGiven || isTurnedOff,
 			&lost.Audit),
+		AuditRules: follow(had.AuditRules, a.IsOn() && a.IsLevelGiven && a.Level == config.AuditNone,
+			a.IsOn() || cfg.IsRemoved("audit-rules"), &lost.AuditRules),
 	}
 	return next, lost
 }
@@ -115,6 +126,6 @@ func (t *Tracker) Collectors() []prometheus.Collector {
 		gauge("dolmen_backup_ended", "1 if the member has had a backup, and now has neither --backup-to nor --no-backup.",
 			func(l *Lost) bool { return l.Backup }),
 		gauge("dolmen_audit_ended", "1 if the member has had an audit log, and has lost the settings for it.",
-			func(l *Lost) bool { return l.Audit }),
+			func(l *Lost) bool { return l.Audit || l.AuditRules }),
 	}
 }

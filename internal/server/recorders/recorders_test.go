@@ -16,11 +16,15 @@ import (
 func TestOnlyAWordEndsARecorder(t *testing.T) {
 	// Each start has its flags, after what it has lost.
 	for name, starts := range map[string][]string{
-		"never had one":       {"", ""},
-		"backup":              {"--backup-to=/b", "backup!", "backup!", "--backup-to=/c", "backup!", "--no-backup", ""},
-		"audit log":           {"--audit-log=a", "audit!", "--audit-level=none", ""},
-		"its file":            {"--audit-log=a --audit-level=all", "audit!--audit-level=all", "--audit-log=stdout"},
-		"its level":           {"--audit-level=all --audit-rules=/a/=all", "audit!--audit-rules=/a/=all"},
+		"never had one": {"", ""},
+		"backup":        {"--backup-to=/b", "backup!", "backup!", "--backup-to=/c", "backup!", "--no-backup", ""},
+		"audit log":     {"--audit-log=a", "audit!", "--audit-level=none", ""},
+		"its file":      {"--audit-log=a --audit-level=all", "audit!--audit-level=all", "--audit-log=stdout"},
+		"its level":     {"--audit-level=all --audit-rules=/a/=all", "audit!--audit-rules=/a/=all"},
+		"rules beside none": {
+			"--audit-level=none --audit-rules=/a/=all", "rules!--audit-level=none",
+			"--removed-settings=audit-rules", "",
+		},
 		"its rules":           {"--audit-rules=/a/=all", "audit!"},
 		"a level for nothing": {"--audit-level=all --audit-rules=/a/=all", "--audit-level=none --audit-rules=/a/=all"},
 	} {
@@ -32,6 +36,7 @@ func TestOnlyAWordEndsARecorder(t *testing.T) {
 				var want Lost
 				flags, want.Backup = strings.CutPrefix(flags, "backup!")
 				flags, want.Audit = strings.CutPrefix(flags, "audit!")
+				flags, want.AuditRules = strings.CutPrefix(flags, "rules!")
 				cfg, _, err := config.Parse(append(strings.Fields(flags), "--data-dir="+dir), nil, nil)
 				require.NoError(t, err)
 

@@ -88,16 +88,26 @@ func otherURLs(c config.InitialCluster) (urls []string) {
 	return urls
 }
 
+// noAnswer begins the errors of findCluster, as in etcd.
+const noAnswer = "could not retrieve cluster information from the given URLs"
+
+// checkHasOthers returns an error if a member that wants to join knows no other one.
+func checkHasOthers(flags config.InitialCluster) error {
+	if len(otherURLs(flags)) == 0 {
+		return fmt.Errorf("%s: --initial-cluster=%s lists only this member; add a running one",
+			noAnswer, flags)
+	}
+	return nil
+}
+
 // findCluster returns the running cluster, as told by another member of the flags. A starting
 // member has no list of members until it has applied its raft log. If one is starting, findCluster
 // retries for up to startingTimeout. Otherwise it fails after it has asked each member once.
 func (s Starter) findCluster(ctx context.Context, flags config.InitialCluster) (runningCluster, error) {
-	const noAnswer = "could not retrieve cluster information from the given URLs"
-	urls := otherURLs(flags)
-	if len(urls) == 0 {
-		return runningCluster{}, fmt.Errorf("%s: --initial-cluster=%s lists only this member; add a running one",
-			noAnswer, flags)
+	if err := checkHasOthers(flags); err != nil {
+		return runningCluster{}, err
 	}
+	urls := otherURLs(flags)
 
 	// With --join, the learners are known. They are asked only if no voter answers, because many
 	// read replicas that join together would otherwise all connect to each other.

@@ -71,12 +71,28 @@ func (s Starter) RecordTLS(from Result) {
 		RootPassword:       cfg.RootPassword.Initial != "",
 		NeverOpen:          isLocal && (had.NeverOpen || !from.Reopened && !cfg.IsEmbedded),
 	}
+	has.Checks = listKeptChecks(cfg, had)
 	if has == had { // a damaged record that this start cannot replace goes on refusing open defaults
 		return
 	}
 	if err := has.Write(fsys, dir); err != nil {
 		s.Logger.Warn("a later start will not know whether this member has had TLS", zap.Error(errors.Join(readErr, err)))
 	}
+}
+
+// listKeptChecks returns TLSRecord.Checks for a member that has had one record, and runs with cfg.
+func listKeptChecks(cfg *config.Config, had datadir.TLSRecord) string {
+	var flags []string
+	for _, check := range cfg.CertificateChecks() {
+		if stays(hasHad(had, check), check.IsSet, check.Listen) && !cfg.IsRemoved(check.Flag) {
+			flags = append(flags, check.Flag)
+		}
+	}
+	return strings.Join(flags, ",")
+}
+
+func hasHad(had datadir.TLSRecord, check config.CertificateCheck) bool {
+	return slices.Contains(strings.Split(had.Checks, ","), check.Flag)
 }
 
 func clientListenURLs(cfg *config.Config) []url.URL {

@@ -131,18 +131,20 @@ func formerDataDirs(given *config.Config) (dirs []string) {
 		dirs = append(dirs, name+".etcd")
 	}
 
-	// The default directory is NAME.etcd in the working directory, so it changes with the name. In
-	// two cases, a member without a configured name may have had another name before:
+	// The default directory is NAME.etcd in the working directory, so it changes with the name. A
+	// member without a configured name may have had another one before:
 	//   - With --join it is named after its host, whose name changes with each container.
 	//   - Its configuration file may have lost the line with the name.
-	// Every entry of the working directory is then a candidate. In other cases the entries are left
-	// out, because they may belong to other members.
-	takesHostName := given.NameOmitted && len(given.Join) > 0
-	mayHaveLostName := given.NameOmitted && given.File.Path != ""
-	if takesHostName || mayHaveLostName {
-		// The error is ignored: a member must start even if it may not list its working directory.
-		entries, _ := os.ReadDir(".")
-		for _, e := range entries {
+	// A file may also have lost the line with the data directory. Other entries of the working
+	// directory are left out, because they may belong to other members.
+	hasFile := given.File.Path != ""
+	mayHaveOtherName := given.NameOmitted && (len(given.Join) > 0 || hasFile)
+	if !mayHaveOtherName && !hasFile {
+		return dirs
+	}
+	entries, _ := os.ReadDir(".") // a member must start even if it may not list its working directory
+	for _, e := range entries {
+		if isOfName := strings.Contains(e.Name(), ".etcd"); mayHaveOtherName || !isOfName {
 			dirs = append(dirs, e.Name())
 		}
 	}

@@ -35,6 +35,8 @@ func TestNoNewStoreBesideData(t *testing.T) {
 		"an empty file, as ever":  {data: "default.etcd", args: []string{file}, opens: "default.etcd"},
 		"only comments":           {args: []string{file}, text: "#name: a\n", opens: "default.etcd"},
 		"only comments, and data": {data: "data", args: []string{file}, text: "#name: a\n", refusal: "data-dir: data"},
+		"a lost line":             {data: "d", args: []string{file}, text: "name: a", refusal: "data-dir: d"},
+		"another member's file":   {data: "b.etcd", args: []string{file}, text: "name: a", opens: "a.etcd"},
 		"a file hides a variable": {
 			data:     "x/y",
 			args:     []string{file},

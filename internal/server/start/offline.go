@@ -88,7 +88,11 @@ func (s Starter) checkNewMember(ctx context.Context, c Candidate) error {
 		return err
 	}
 	urls := slices.Concat(flags.Self.PeerURLs, types.URLs(s.Config.AdvertisePeerURLs).StringSlice())
-	if !joins && !slices.ContainsFunc(urls, needsDNS) {
+	if joins {
+		if err := cmp.Or(flags.CheckDuplicates(), checkHasOthers(flags)); err != nil {
+			return fmt.Errorf("cannot fetch cluster info from peer urls: %w", err)
+		}
+	} else if !slices.ContainsFunc(urls, needsDNS) {
 		err = flags.CheckAdvertised(ctx, s.Config, zap.NewNop())
 	}
 	return cmp.Or(err, flags.CheckDuplicates())

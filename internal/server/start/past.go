@@ -22,6 +22,9 @@ var (
 	// ErrWouldAdmitAll means that a member has lost the settings that demand certificates.
 	ErrWouldAdmitAll = errors.New("this member has demanded certificates, but would now serve every TLS client")
 
+	// ErrWouldAdmitMore means that a member has lost a setting that refuses some certificates.
+	ErrWouldAdmitMore = errors.New("this member would admit clients that it has refused so far")
+
 	// ErrWouldLockOut means that a setting which used to be ignored would now take effect.
 	ErrWouldLockOut = errors.New("the start would lock out the clients of this member")
 )
@@ -37,7 +40,7 @@ type Past struct {
 
 // CheckPast compares the protections in a completed configuration with those that the member has
 // had. It changes nothing, and the member may be running. Its refusals are ErrWouldOpen,
-// ErrWouldAdmitAll, ErrNeedsInsecure and ErrWouldLockOut.
+// ErrWouldAdmitAll, ErrWouldAdmitMore, ErrNeedsInsecure and ErrWouldLockOut.
 func CheckPast(cfg *config.Config, past Past) error {
 	open := cmp.Or(cfg.OpenByDefault.Clients, cfg.OpenByDefault.Peers)
 	had, err := datadir.ReadTLSRecord(past.Files, datadir.MemberDir(cfg.DataDir))
@@ -96,6 +99,14 @@ func checkNotLowered(cfg *config.Config, had datadir.TLSRecord) error {
 		return fmt.Errorf(lostCA, ErrWouldAdmitAll, "--")
 	case had.PeerCertificates && admitsAll(&cfg.PeerTLS, cfg.ListenPeerURLs):
 		return fmt.Errorf(lostCA, ErrWouldAdmitAll, "--peer-")
+	}
+
+	for _, check := range cfg.CertificateChecks() {
+		// A program that embeds a member has its settings in code, and loses no line.
+		if check.IsLost && hasHad(had, check) && !cfg.IsEmbedded {
+			return fmt.Errorf("%[1]w: it has had %[2]s; set that again, or confirm its end with "+
+				"--removed-settings=%[2]s", ErrWouldAdmitMore, check.Flag)
+		}
 	}
 	return nil
 }

@@ -79,7 +79,7 @@ func (p *program) openFailureStatus(err error) int {
 		start.ErrRegistryFull, start.ErrBehindBackup, start.ErrForceInterrupted, listeners.ErrNotSocket,
 		wal.ErrOccupied,
 		config.ErrUnprotected, start.ErrNeedsInsecure, start.ErrWouldAdmitAll, start.ErrWouldLockOut,
-		config.ErrDuplicateKey, start.ErrDataElsewhere, start.ErrLostJoin,
+		config.ErrDuplicateKey, start.ErrDataElsewhere, start.ErrLostJoin, start.ErrWouldAdmitMore,
 		start.ErrWouldOpen, etcdfile.ErrDamaged, etcdfile.ErrVersion)
 	if refused || isUnusableCertificate(err) {
 		return p.permanentFailureStatus(command.StatusFailed)

@@ -323,6 +323,18 @@ func TestReloadKeepsQuotaAboveData(t *testing.T) {
 	f.stop()
 }
 
+// TestReloadNoticesLostDataDir: only the running member knows where its data is.
+func TestReloadNoticesLostDataDir(t *testing.T) {
+	f := startWithFile(t, newOpener(nil), loopbackMember+"data-dir: elsewhere/data\n")
+	f.awaitLine("notifying init daemon")
+
+	f.write(loopbackMember)
+	f.tickClock(2)
+	line := f.awaitLine("a restart would fail with the settings in the configuration file")
+	require.Contains(t, line.Error, "set data-dir to elsewhere/data again")
+	f.stop()
+}
+
 // TestReloadEndsForce follows an installer that takes force-new-cluster back without a restart.
 func TestReloadEndsForce(t *testing.T) {
 	f := startWithFile(t, newOpener(nil), loopbackMember+"force-new-cluster: true\n")

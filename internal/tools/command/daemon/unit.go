@@ -110,7 +110,7 @@ func isMemberProgram(path, program string) bool {
 	if err != nil {
 		return false
 	}
-	defer f.Close()
+	defer func() { _ = f.Close() }() // it is only read
 
 	head, _ := io.ReadAll(io.LimitReader(f, 2)) // a file that cannot be read cannot be a script either
 	info, _ := f.Stat()
