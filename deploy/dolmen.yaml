@@ -133,7 +133,8 @@
 # ---- Clients ----
 
 # Maximum number of requests per second from one client (a user, or an address if authentication is off); more
-# are refused. 0 means no limit. Dolmen only. Changes while running.
+# are refused. 0 means no limit. Users can have their own limits, as in '2000,shop=50,k8s=unlimited'. Dolmen
+# only. Changes while running.
 #max-client-requests: 0
 
 # Maximum number of client connections to this member; more are refused. 0 means no limit. Dolmen only. Changes
@@ -148,7 +149,8 @@
 # running.
 #max-watches: 0
 
-# Maximum number of watches per client; more are refused. 0 means no limit. Dolmen only. Changes while running.
+# Maximum number of watches per client; more are refused. 0 means no limit. Users can have their own limits, as
+# in '2000,shop=50,k8s=unlimited'. Dolmen only. Changes while running.
 #max-client-watches: 0
 
 # Maximum number of leases in the cluster; more are refused. 0 means no limit. Dolmen only. Changes while
@@ -156,7 +158,8 @@
 #max-leases: 0
 
 # Maximum number of live leases that one client has created through this member; more are refused. 0 means no
-# limit. Dolmen only. Changes while running.
+# limit. Users can have their own limits, as in '2000,shop=50,k8s=unlimited'. Dolmen only. Changes while
+# running.
 #max-client-leases: 0
 
 # Maximum size of a response, in bytes or with a unit (64M), at least 2M; 0 means gRPC's limit of 2 GiB. Dolmen

@@ -84,6 +84,11 @@ func (c Change) reducesProtection(before, after *live.Settings) bool {
 	}
 
 	// Raising a limit weakens it.
+	for _, l := range clientLimits() {
+		if l.name == c.Key {
+			return after.ClientLimits[l.kind].PermitsMore(&before.ClientLimits[l.kind])
+		}
+	}
 	isLimit := c.Key == "quota-backend-bytes" || strings.HasPrefix(c.Key, "max-")
 	return isLimit && limitValue(c.Key, c.To) > limitValue(c.Key, c.From)
 }

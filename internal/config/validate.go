@@ -312,12 +312,6 @@ func (c *Config) checkBounds() error {
 		return fmt.Errorf("--max-response-bytes=%s is too small; the least is %s", formatBytes(c.MaxResponseBytes),
 			formatBytes(minResponse))
 	}
-
-	for _, l := range clientLimits() {
-		if n := c.ClientLimits[l.kind]; n < 0 {
-			return fmt.Errorf("--%s must be >=0 (set to %d); 0 is no limit", l.name, n)
-		}
-	}
 	return nil
 }
 

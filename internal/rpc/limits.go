@@ -33,12 +33,13 @@ func describeExcess(most int, what string) string {
 
 // admitRequest refuses a request if its client has exceeded the limit of requests per second.
 func (s *Server) admitRequest(c CallMetadata, now time.Time) error {
-	most := s.cfg.Live.Load().ClientLimits[limit.Requests]
-	if most == 0 {
+	rate := &s.cfg.Live.Load().ClientLimits[limit.Requests]
+	if !rate.IsSet() {
 		return nil
 	}
 
 	client := ClientID(c, s.cfg.User)
+	most := rate.For(client)
 	if s.cfg.Clients.Requests.Allow(client, now, most) {
 		return nil
 	}
@@ -55,7 +56,7 @@ func rateLimitError(most int) error {
 func ClientID(c CallMetadata, user func(CallMetadata) string) string {
 	if user != nil {
 		if name := user(c); name != "" {
-			return "user " + name // with a space, so that no address can equal it
+			return limit.UserClient(name)
 		}
 	}
 	return hostOrSubnet(ClientAddr(c))
@@ -113,10 +114,11 @@ func (s *Server) countConnection(addr net.Addr) (leave func(), refused string) {
 	case granted:
 		return func() { slots.Release(client) }, ""
 	case reached == limit.Connections:
-		return nil, fmt.Sprintf("dolmen: too many connections: more than %d; --max-connections", limits[reached])
+		return nil, fmt.Sprintf("dolmen: too many connections: more than %d; --max-connections",
+			limits[reached].Default)
 	}
 	return nil, fmt.Sprintf("dolmen: too many connections: more than %d from one address; --max-client-connections",
-		limits[reached])
+		limits[reached].Default)
 }
 
 // webConnLimiter applies the connection limits to an HTTP server. It closes connections beyond a
@@ -229,15 +231,15 @@ func (s *throttledStream) trySender() func(Marshaler) bool { return TrySender(s.
 
 // nextDelay counts a message and returns 0, or returns the time after which to try again.
 func (s *throttledStream) nextDelay(now time.Time) time.Duration {
-	most := s.srv.cfg.Live.Load().ClientLimits[limit.Requests]
-	if most == 0 || !s.opened {
+	rate := &s.srv.cfg.Live.Load().ClientLimits[limit.Requests]
+	if !rate.IsSet() || !s.opened {
 		s.opened = true
 		return 0
 	}
 	if s.client == "" {
 		s.client = ClientID(CallMetadataOf(s.Context()), s.srv.cfg.User)
 	}
-	return s.srv.cfg.Clients.Messages.AllowOrDelay(s.client, now, most)
+	return s.srv.cfg.Clients.Messages.AllowOrDelay(s.client, now, rate.For(s.client))
 }
 
 // RecvMsg implements grpc.ServerStream. It receives a message, but does not return it while the

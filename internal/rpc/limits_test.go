@@ -50,7 +50,7 @@ func TestClient(t *testing.T) {
 // TestHijackedConnectionsCount: a websocket counts as a connection until its handler returns.
 func TestHijackedConnectionsCount(t *testing.T) {
 	settings := live.Settings{}
-	settings.ClientLimits[limit.Connections] = 1
+	settings.ClientLimits[limit.Connections].Default = 1
 	s := &Server{cfg: Config{Live: live.New(settings), Clients: &limit.Clients{}}}
 	taken, end := make(chan struct{}), make(chan struct{})
 	web := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -107,7 +107,7 @@ func (f *fakeStream) RecvMsg(any) error {
 func TestMessagesCount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		settings := live.Settings{}
-		settings.ClientLimits[limit.Requests] = 5
+		settings.ClientLimits[limit.Requests].Default = 5
 		s := &Server{cfg: Config{Live: live.New(settings), Clients: &limit.Clients{}}}
 		client := &fakeStream{ctx: t.Context()}
 		ss := s.throttleStream(client, "/etcdserverpb.Watch/Watch")

@@ -196,7 +196,7 @@ func limitsOfRequests(peerURL string) []limitOfRequests {
 		all[i].needs = nobody
 	}
 	return []limitOfRequests{
-		{"--max-client-requests", func(s *live.Settings) { s.ClientLimits[limit.Requests] = 1 },
+		{"--max-client-requests", func(s *live.Settings) { s.ClientLimits[limit.Requests].Default = 1 },
 			"too many requests", all},
 		{"a panic", func(s *live.Settings) { s.Audit = nil }, "the request failed unexpectedly", all},
 		{"--max-request-bytes", func(s *live.Settings) { s.MaxRequestBytes = 1000 }, "request is too large",

@@ -253,16 +253,17 @@ func (k *keepAliveStream) recordRenewals(tried []lease.KeepAlive, ttls []int64, 
 
 // maxMessages returns how many keep-alives the client may send in a second, 0 if there is no limit.
 func (k *keepAliveStream) maxMessages() int {
-	return k.options.Live.Load().ClientLimits[limit.Requests]
+	rate := &k.options.Live.Load().ClientLimits[limit.Requests]
+	if rate.IsSet() && k.client == "" {
+		k.client = k.clientID(k.stream.Context())
+	}
+	return rate.For(k.client)
 }
 
 // countMessage counts a keep-alive towards the rate of the client and returns 0. If the client has
 // reached the limit of its rate, countMessage returns the time to wait instead.
 func (k *keepAliveStream) countMessage(now time.Time) time.Duration {
-	maxRate := k.maxMessages()
-	if maxRate > 0 && k.client == "" {
-		k.client = k.clientID(k.stream.Context())
-	}
+	maxRate := k.maxMessages() // it sets k.client
 	return k.options.Clients.Messages.AllowOrDelay(k.client, now, maxRate)
 }
 

@@ -208,14 +208,13 @@ func (s leaseServer) list(ctx context.Context, r *pb.LeaseLeasesRequest) (any, e
 // caller does nothing, because LeaseOwners later forgets leases that do not exist. undo is nil if
 // the member records no owners.
 func (s *Services) admitLease(ctx context.Context, id int64) (undo func(), err error) {
-	limits := &s.options.Live.Load().ClientLimits
-	maxLeases, maxClientLeases := limits[limit.Leases], limits[limit.ClientLeases] // 0 means no limit
 	owners := s.options.LeaseOwners
 	if owners == nil {
 		return nil, nil
 	}
 
-	client := s.clientID(ctx)
+	client, limits := s.clientID(ctx), &s.options.Live.Load().ClientLimits
+	maxLeases, maxClientLeases := limits[limit.Leases].Default, limits[limit.ClientLeases].For(client) // 0 is no limit
 	if maxLeases > 0 && owners.LeaseCount() >= maxLeases {
 		s.options.Clients.CountRefusal(limit.Leases, client)
 		return nil, rpc.LimitError(maxLeases, "leases", "--max-leases")

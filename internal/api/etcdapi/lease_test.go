@@ -226,7 +226,7 @@ func withKeepAlives(
 		require.NoError(t, err)
 		var out bytes.Buffer
 		settings := live.Settings{}
-		settings.ClientLimits[limit.Requests] = perSecond
+		settings.ClientLimits[limit.Requests].Default = perSecond
 		calls := make(chan renewals, 1)
 		s := &Services{
 			member: f.member, leases: &clock{state: f.member.state, renewals: calls}, metrics: newMetrics(),

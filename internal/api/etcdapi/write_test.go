@@ -274,7 +274,7 @@ func FuzzDecode(f *testing.F) {
 func TestRefusedGrants(t *testing.T) {
 	f := newFixture(t)
 	settings := *f.services.options.Live.Load()
-	settings.ClientLimits[limit.ClientLeases] = 1
+	settings.ClientLimits[limit.ClientLeases].Default = 1
 	f.services.options.Live.Store(&settings)
 	f.services.options.LeaseOwners = NewLeaseOwners(f.member.state, time.Minute)
 	for _, f.member.proposals = range []error{consensus.ErrBusy, request.ErrTooLarge, nil} {

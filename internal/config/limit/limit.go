@@ -13,6 +13,7 @@ package limit
 
 import (
 	"maps"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -186,8 +187,50 @@ func (k Kind) String() string {
 	}[k]
 }
 
-// Limits has the limit of each kind. 0 is no limit.
-type Limits [NumKinds]int
+// IsByUser reports whether the limit counts each user separately, and so can have exceptions.
+// Connections are counted by address, before their user is known.
+func (k Kind) IsByUser() bool { return k == Requests || k == ClientWatches || k == ClientLeases }
+
+// Limits has the limit of each kind.
+type Limits [NumKinds]Limit
+
+// Limit is a maximum, with exceptions for some users. 0 is no limit.
+type Limit struct {
+	Default int
+	ByUser  map[string]int // is never modified
+}
+
+// userMark begins the name of a client that is a user. No address has a space.
+const userMark = "user "
+
+// UserClient returns the name under which the limits count a user.
+func UserClient(user string) string { return userMark + user }
+
+// IsSet reports whether any client may be limited. If not, callers need not identify the client.
+func (l *Limit) IsSet() bool { return l.Default != 0 || l.ByUser != nil }
+
+// For returns the limit of a client.
+func (l *Limit) For(client string) int {
+	if user, isUser := strings.CutPrefix(client, userMark); isUser {
+		if most, found := l.ByUser[user]; found {
+			return most
+		}
+	}
+	return l.Default
+}
+
+// PermitsMore reports whether some client may use more than under another limit.
+func (l *Limit) PermitsMore(other *Limit) bool {
+	rises := func(from, to int) bool { return from != 0 && (to == 0 || to > from) }
+	for _, exceptions := range []map[string]int{l.ByUser, other.ByUser} {
+		for user := range exceptions {
+			if client := UserClient(user); rises(other.For(client), l.For(client)) {
+				return true
+			}
+		}
+	}
+	return rises(other.Default, l.Default)
+}
 
 // Clients counts what the clients of a member use. The zero value is ready to use. It must not be
 // copied.
@@ -223,7 +266,7 @@ func (c *Clients) CountRefusal(k Kind, client string) {
 // caller must call h.Release later. Otherwise by is the limit that was reached, and the refusal is
 // counted.
 func (c *Clients) Acquire(h *Slots, client string, m *Limits, all, each Kind) (by Kind, granted bool) {
-	switch h.acquire(client, m[all], m[each]) {
+	switch h.acquire(client, m[all].Default, m[each].For(client)) {
 	case tooManyOfAll:
 		by = all
 	case tooManyOfClient:

@@ -51,7 +51,7 @@ func TestRatesAreBounded(t *testing.T) {
 
 func TestAcquire(t *testing.T) {
 	var c Clients
-	most := Limits{Watches: 3, ClientWatches: 2}
+	most := Limits{Watches: {Default: 3}, ClientWatches: {Default: 2}}
 	take := func(client string, most Limits) string {
 		if by, granted := c.Acquire(&c.Watches, client, &most, Watches, ClientWatches); !granted {
 			return by.String()
