@@ -11,6 +11,8 @@ import (
 const (
 	PrefixRulesMetric = "dolmen_prefix_rules"
 	PrefixShareMetric = "dolmen_prefix_limit_used_ratio"
+	PrefixBytesMetric = "dolmen_prefix_bytes"
+	PrefixKeysMetric  = "dolmen_prefix_keys"
 )
 
 // PrefixWarningShare is the share of its limit from which on a prefix is reported.

@@ -1,6 +1,7 @@
 package integration
 
 import (
+	"cmp"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -21,7 +22,6 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
@@ -33,9 +33,15 @@ type series []labels.Labels
 // scrape returns a member's metrics.
 func scrape(t *testing.T, member *harness.Server) map[string]*dto.MetricFamily {
 	t.Helper()
+	return scrapeAt(t, member, member.URL())
+}
+
+// scrapeAt returns the metrics at one of a member's URLs.
+func scrapeAt(t *testing.T, member *harness.Server, url string) map[string]*dto.MetricFamily {
+	t.Helper()
 	client := member.HTTPClient()
 	defer client.CloseIdleConnections()
-	resp, err := client.Get(member.URL() + "/metrics")
+	resp, err := client.Get(url + "/metrics")
 	require.NoError(t, err)
 	defer resp.Body.Close()
 	require.Equal(t, http.StatusOK, resp.StatusCode)
@@ -139,8 +145,10 @@ func TestMonitoring(t *testing.T) {
 		_, err := pb.NewKVClient(m.Dial()).Put(t.Context(), &pb.PutRequest{Key: []byte{byte('a' + i)}})
 		require.NoError(t, err)
 	}
-	standby := harness.Start(t, harness.SubjectKind(),
-		harness.Options{Args: []string{"--standby-of=" + cluster.Members[0].Endpoint()}})
+	metricsURL := "http://" + harness.Addresses(t, 1)[0]
+	standby := harness.Start(t, harness.SubjectKind(), harness.Options{
+		Args: []string{"--standby-of=" + cluster.Members[0].Endpoint(), "--listen-metrics-urls=" + metricsURL},
+	})
 	_, err := pb.NewMaintenanceClient(cluster.Members[0].Dial()).Alarm(t.Context(), &pb.AlarmRequest{
 		Action: pb.AlarmRequest_ACTIVATE, MemberID: 1, Alarm: pb.AlarmType_NOSPACE,
 	})
@@ -168,6 +176,9 @@ func TestMonitoring(t *testing.T) {
 			all.has("etcd_network_peer_sent_failures_total") &&
 			all.has("dolmen_peer_clock_difference_seconds") && all.has("dolmen_standby_silent_seconds")
 	}, time.Minute, 100*time.Millisecond)
+	for name, family := range scrapeAt(t, standby, metricsURL) { // client URLs lack some metrics
+		families[name] = cmp.Or(families[name], family)
+	}
 	requireDocumented(t, families)
 	for _, query := range etcdQueries {
 		all.requireAll(t, "etcd's", query)

@@ -28,11 +28,17 @@ func (p *Prefixes) installHandlers(mux *Mux, cfg Config, metrics prometheus.Gath
 
 	mux.Handle("/metrics", newMetricsHandler(cfg, prometheus.GathererFunc(func() ([]*dto.MetricFamily, error) {
 		families, err := metrics.Gather()
+		families = slices.DeleteFunc(families, isPrefixUsage)
 		if p.AreSecret() {
 			hidePrefixes(families)
 		}
 		return families, err
 	})))
+}
+
+// isPrefixUsage reports whether a metric lists the prefixes, which only the metrics URLs do.
+func isPrefixUsage(f *dto.MetricFamily) bool {
+	return f.GetName() == protocol.PrefixBytesMetric || f.GetName() == protocol.PrefixKeysMetric
 }
 
 // hidePrefixes leaves only the series of the fullest prefix, without its name. So the alert still

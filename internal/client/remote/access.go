@@ -43,6 +43,8 @@ type Access struct {
 	ClusterKey, KeyUser string
 	// DialTimeout bounds connecting, Timeout a request.
 	DialTimeout, Timeout time.Duration
+	// Context is the name of the context that has supplied the endpoints, if any.
+	Context string
 	// FlagPrefix is the beginning of the flags' names, for errors: "from-" if they are
 	// --from-cacert and so on.
 	FlagPrefix string
@@ -87,6 +89,15 @@ func (a *Access) HasFiles() bool { return a.CACert != "" || a.Cert != "" || a.Ke
 // access, quoted for a shell.
 func (a *Access) CommandLine(words, flags string) string {
 	return "dolmen " + words + " --endpoints=" + telemetry.ShellLine(strings.Join(a.Endpoints, ",")) + flags
+}
+
+// NameCluster returns the words by which a question before a change names the cluster.
+func (a *Access) NameCluster() string {
+	name := "the cluster at " + strings.Join(a.Endpoints, ",")
+	if a.Context != "" {
+		name += " (context " + a.Context + ")"
+	}
+	return name
 }
 
 // Credentials returns the user and the password. Without --user, the name is empty. As in etcdctl,

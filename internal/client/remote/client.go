@@ -22,6 +22,9 @@ type Client struct {
 	HTTP   *http.Client
 	URLs   []string // of the endpoints; RequestJSON moves the one that has answered to the front
 	Token  string
+
+	// seesOwnPrefixes keeps FetchPrefixes from repeating a denied request, which audit logs record.
+	seesOwnPrefixes bool
 }
 
 // NewClient returns a client for the members at the endpoints. It sends no request, so the client

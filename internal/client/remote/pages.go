@@ -123,9 +123,27 @@ func (c *Client) findUnasked(pages []*telemetry.TopPage) (ids, urls []string) {
 }
 
 // FetchPrefixes returns the page of the first member that has one. All members have the same keys,
-// so their pages are not added.
+// so their pages are not added. A user that is no administrator gets the prefixes that it may read,
+// without the rules.
 func (c *Client) FetchPrefixes(ctx context.Context) (*protocol.PrefixPage, error) {
 	page := &protocol.PrefixPage{}
-	err := c.RequestJSON(ctx, http.MethodGet, protocol.PrefixesPath, nil, page)
-	return page, err
+	err := ErrNoAdministrator
+	if !c.seesOwnPrefixes {
+		err = c.RequestJSON(ctx, http.MethodGet, protocol.PrefixesPath, nil, page)
+	}
+	if !errors.Is(err, ErrNoAdministrator) {
+		return page, err
+	}
+
+	var status protocol.StatusPage
+	if err := c.RequestJSON(ctx, http.MethodGet, protocol.StatusPath, nil, &status); err != nil {
+		return nil, err
+	}
+	c.seesOwnPrefixes = status.OwnPrefixes != nil
+	if !c.seesOwnPrefixes { // the caller is no user
+		return nil, err
+	}
+	page = status.OwnPrefixes
+	page.Prefixes = append([]protocol.PrefixUsage{}, page.Prefixes...) // in JSON, an empty list instead of null
+	return page, nil
 }

@@ -2,11 +2,15 @@ package online
 
 import (
 	"fmt"
+	"io"
+	"net/http"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -46,4 +50,62 @@ func TestRefusalAndStatusAgree(t *testing.T) {
 		require.NotEqual(t, command.StatusOK, status)
 		require.Equal(t, compacts, strings.Contains(out, "compact --physical"), out)
 	}
+}
+
+// TestLimitsByUser: beside a team at its limits, the requests of other users are never refused.
+func TestLimitsByUser(t *testing.T) {
+	m, _ := startMember(t, "--bcrypt-cost=4", "--max-client-requests=shop=5",
+		"--max-client-leases=1,k8s=unlimited,web=2", "--max-client-watches=1,k8s=unlimited,web=2")
+	users := addUsers(t, m, "shop", "k8s", "web", "other")
+
+	refused := 0
+	for range 200 {
+		if _, err := users["shop"].Get(t.Context(), "/app/k"); err != nil {
+			require.ErrorContains(t, err, "more than 5 a second")
+			refused++
+		}
+		_, err := users["k8s"].Get(t.Context(), "/app/k")
+		require.NoError(t, err)
+	}
+	require.Positive(t, refused)
+
+	for user, want := range map[string]int{"other": 1, "web": 2, "k8s": 4} {
+		leases, watches := 0, 0
+		for range 4 {
+			if _, err := users[user].Grant(t.Context(), 100); err == nil {
+				leases++
+			}
+			if res := <-users[user].Watch(t.Context(), "/app/k", clientv3.WithCreatedNotify()); res.Err() == nil {
+				watches++
+			}
+		}
+		require.Equal(t, []int{want, want}, []int{leases, watches}, user)
+	}
+}
+
+// TestUserSeesOwnUsage: a user sees only its own prefixes, and only the metrics URLs list all.
+func TestUserSeesOwnUsage(t *testing.T) {
+	metricsURL := "http://" + servertest.Address(t)
+	m, _ := startMember(t, "--bcrypt-cost=4", "--prefix-limits=/*/=1MiB", "--listen-metrics-urls="+metricsURL)
+	users, at := addUsers(t, m, "shop"), m.Endpoints()[0]
+	for _, key := range []string{"/app/a", "/app/b", "/secret/a"} {
+		change(t, users["root"], key, "v")
+	}
+	scrape := func(url string) string {
+		res, err := http.Get(url + "/metrics")
+		require.NoError(t, err)
+		defer res.Body.Close()
+		text, err := io.ReadAll(res.Body)
+		require.NoError(t, err)
+		return string(text)
+	}
+
+	out, _ := run(t, at, command.StatusOK, "top", "--prefixes", "--user=shop:shop")
+	require.Regexp(t, `(?s)you may read: 1\n.*/app/ .* 2 .*1MiB\n$`, out)
+	require.NotContains(t, out, "secret")
+	run(t, at, command.StatusFailed, "top", "--prefixes")
+
+	require.Contains(t, scrape(metricsURL), `dolmen_prefix_keys{prefix="/app/"} 2`)
+	require.Contains(t, scrape(metricsURL), `dolmen_prefix_bytes{prefix="/secret/"}`)
+	require.NotContains(t, scrape("http://"+strings.TrimPrefix(at, "http://")), "/secret/")
 }

@@ -42,8 +42,9 @@ Ctrl-C. If the output is not a terminal, the command prints once.
 
 The command finds all members through the endpoints, and sums their counts. Requests of more than
 512 KiB are counted exactly, and smaller ones are estimated from a sample. While authentication is
-on, the command needs an administrator. The connection flags and environment variables are the same
-as etcdctl's: ETCDCTL_ENDPOINTS, ETCDCTL_USER and so on.`,
+on, the command needs an administrator, but --prefixes shows any user the prefixes that it may read.
+The connection flags and environment variables are the same as etcdctl's: ETCDCTL_ENDPOINTS,
+ETCDCTL_USER and so on.`,
 		Example: "  dolmen top\n  dolmen top --endpoints 10.0.0.1:2379 --interval 5s\n  dolmen top --user root:password --once\n" +
 			"  dolmen top --json | jq .clients",
 		Args: command.OnlyFlags("endpoints"),

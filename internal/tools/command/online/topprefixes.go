@@ -90,8 +90,11 @@ func writePrefixes(out io.Writer, p *protocol.PrefixPage, nameWidth int) error {
 	if p.Counting {
 		counting = "; the member is still counting"
 	}
-	fmt.Fprintf(w, "%s; prefixes: %d, rules: %d%s\n", telemetry.ReplaceUnprintable(p.Member), p.Tracked, len(p.Rules),
-		counting)
+	counts := fmt.Sprintf("prefixes: %d, rules: %d", p.Tracked, len(p.Rules))
+	if p.Rules == nil { // only administrators get them
+		counts = fmt.Sprintf("prefixes that you may read: %d", p.Tracked)
+	}
+	fmt.Fprintf(w, "%s; %s%s\n", telemetry.ReplaceUnprintable(p.Member), counts, counting)
 	if len(p.Unmatched) > 0 {
 		fmt.Fprintln(w, "rules without keys:", telemetry.ReplaceUnprintable(strings.Join(p.Unmatched, " ")))
 	}
