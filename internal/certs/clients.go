@@ -19,6 +19,12 @@ const (
 	// maxExpiringClients limits the remembered certificates, and the result of ExpiringClients.
 	// Those that expire first are kept.
 	maxExpiringClients = 100
+
+	// revokedMemory is how long a refused handshake is reported. gRPC clients retry at least every
+	// two minutes.
+	revokedMemory = 10 * time.Minute
+	// maxRevokedClients limits the remembered handshakes with revoked certificates.
+	maxRevokedClients = 100
 )
 
 // ClientCertificate is a certificate that a client uses.
@@ -116,6 +122,41 @@ func (s *Store) ExpiringClients() []ClientCertificate {
 	slices.SortStableFunc(all, compareClients)
 	all = slices.CompactFunc(all, func(a, b ClientCertificate) bool { return compareClients(a, b) == 0 })
 	return all[:min(len(all), maxExpiringClients)]
+}
+
+// revokedUse is a handshake with a certificate that is revoked by name. Its Subject is that name.
+type revokedUse struct {
+	clientUse
+	issued IssueTime
+}
+
+// rememberRevoked records a handshake that checkIssue has refused.
+func (s *Store) rememberRevoked(leaf *x509.Certificate, remote net.Addr) {
+	use := revokedUse{clientUse: clientUse{describeClient(leaf, remote), s.cfg.Now()}}
+	use.Subject, use.issued = IssueOf(leaf)
+
+	s.open.Lock()
+	defer s.open.Unlock()
+	others := slices.DeleteFunc(s.open.revoked, func(old revokedUse) bool {
+		return old.Subject == use.Subject && old.issued == use.issued
+	})
+	s.open.revoked = slices.Insert(others[:min(len(others), maxRevokedClients-1)], 0, use)
+}
+
+// RevokedClients returns the certificates that clients have presented within revokedMemory, and
+// that are still revoked by name. Subject is that name. A nil Store has none.
+func (s *Store) RevokedClients() (all []ClientCertificate) {
+	if s == nil {
+		return nil
+	}
+	s.open.Lock()
+	defer s.open.Unlock()
+	for _, use := range s.open.revoked {
+		if s.cfg.Now().Sub(use.at) <= revokedMemory && s.checkIssue(use.Subject, use.issued) != nil {
+			all = append(all, use.ClientCertificate)
+		}
+	}
+	return all
 }
 
 // ClientExpiryMetric returns the metric for ExpiringClients. It has no labels, because the names

@@ -3,6 +3,7 @@ package certs
 import (
 	"crypto/tls"
 	"crypto/x509"
+	"crypto/x509/pkix"
 	"fmt"
 	"net"
 	"strings"
@@ -128,4 +129,33 @@ func TestExpiringClients(t *testing.T) {
 		require.Equal(t, "CN=urgent", all[0].Subject)
 		require.Len(t, all[1].Subject, 200)
 	})
+}
+
+func TestRevokedClients(t *testing.T) {
+	c := openForClients(t)
+	isRevoked := true
+	c.FollowRevocations(func(string) (time.Time, bool) { return time.Now(), isRevoked })
+	present := func(name string) {
+		leaf := &x509.Certificate{
+			Subject: pkix.Name{CommonName: name, Organization: []string{clientOrganization}},
+			Issuer:  pkix.Name{OrganizationalUnit: []string{clientsUnit}},
+		}
+		c.rememberRevoked(leaf, fromHost{host: 1}.RemoteAddr())
+	}
+
+	// A client that retries is listed once, and only while its revocation lasts.
+	present("shop")
+	present("shop")
+	require.Len(t, c.RevokedClients(), 1)
+	isRevoked = false
+	require.Empty(t, c.RevokedClients())
+
+	isRevoked = true
+	for i := range 2 * maxRevokedClients {
+		present(fmt.Sprint(i))
+	}
+	require.Len(t, c.RevokedClients(), maxRevokedClients)
+
+	c.ahead.Store(int64(revokedMemory + time.Second))
+	require.Empty(t, c.RevokedClients())
 }

@@ -23,6 +23,8 @@ type openConns struct {
 
 	// recent has the handshakes of clients whose certificates expire soon, ordered by the expiry.
 	recent []clientUse
+	// revoked has the last refused handshake of each revoked certificate, the latest first.
+	revoked []revokedUse
 }
 
 // trackedConn is the connection below a *tls.Conn. The store forgets it when it is closed.

@@ -55,6 +55,7 @@ func (s *Store) ServerConfig(checkAddress bool, protocols ...string) *tls.Config
 				}
 			}
 			if err := s.checkIssue(IssueOf(cs.PeerCertificates[0])); err != nil {
+				s.rememberRevoked(cs.PeerCertificates[0], hello.Conn.RemoteAddr())
 				return err
 			}
 			return s.checkRevoked(current, cs.PeerCertificates, cs.VerifiedChains)

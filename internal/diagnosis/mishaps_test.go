@@ -256,6 +256,9 @@ func pageMishaps() []change {
 		}},
 		{"client expires", connect(2e6)},
 		{"client expired", connect(1)},
+		{"client revoked", func(m *actor) {
+			m.Page.RevokedClients = []protocol.ClientCertificate{{Subject: "shop", Host: "192.0.2.1"}}
+		}},
 		{"new key added", useKeys("k2")},
 		{"new key signs", useKeys("k1")},
 		{"old clients", useKeys("k2", protocol.ClientCertificate{Host: "10.0.0.1"})},

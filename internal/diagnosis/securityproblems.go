@@ -69,7 +69,7 @@ func certificateProblems() []Problem {
 	}}
 }
 
-// clientCertificateProblems has the note and the alert for the certificates of clients. They are
+// clientCertificateProblems has the notes and the alert for the certificates of clients. They are
 // separate, because a warning would change the exit status of "dolmen status" for a sound cluster.
 func clientCertificateProblems() []Problem {
 	const renew = "Renew it, and restart the client if it keeps its old connection"
@@ -96,7 +96,28 @@ func clientCertificateProblems() []Problem {
 		Page:     "certificates.md#new-certificates",
 		Sentence: "a client has connected to {member} with a certificate that expires in less than 30 days",
 		Advice:   renew,
+	}, {
+		Key: "client-revoked", Severity: Note, Page: "security.md#revoke-a-clients-certificates", OfCluster: true,
+		Sentence: "a client has presented a revoked certificate in the last ten minutes",
+		Advice: "If the client should have access, give it a new certificate from dolmen certs client, or " +
+			"accept its present one again with dolmen certs unrevoke",
+		found: func(_ *Cluster, m *Member) bool { return m.Page != nil && len(m.Page.RevokedClients) > 0 },
+		explain: func(c *Cluster, _ *Member) Text {
+			return Text{reason: describeClientCertificates(c.revokedClients(), describeClient)}
+		},
 	}}
+}
+
+// revokedClients returns one client for each revoked name that any member has refused lately.
+func (c *Cluster) revokedClients() (all []protocol.ClientCertificate) {
+	for _, m := range c.own() {
+		if m.Page != nil {
+			all = append(all, m.Page.RevokedClients...)
+		}
+	}
+	byName := func(a, b protocol.ClientCertificate) int { return strings.Compare(a.Subject, b.Subject) }
+	slices.SortStableFunc(all, byName)
+	return slices.CompactFunc(all, func(a, b protocol.ClientCertificate) bool { return byName(a, b) == 0 })
 }
 
 // namedClientCertificates is how many certificates fit into the sentence of a problem.

@@ -100,6 +100,9 @@ type StatusPage struct {
 	Prefixes *PrefixPage `json:"prefixes,omitempty"`
 	// ClientCertificates are those in use that expire soon. Only administrators get them.
 	ClientCertificates []ClientCertificate `json:"client_certificates,omitempty"`
+	// RevokedClients are the revoked certificates that clients have presented lately, each with its
+	// revoked name as the subject. Only administrators get them.
+	RevokedClients []ClientCertificate `json:"revoked_clients,omitempty"`
 	// ClusterKey is only for administrators too. It is nil without --cluster-key.
 	ClusterKey *KeyUse `json:"cluster_key,omitempty"`
 	// OwnPrefixes is for users that are no administrators. It has the usage and the limits of those

@@ -149,6 +149,9 @@ func (s *statusPages) statusPage(r *http.Request) *protocol.StatusPage {
 		for _, cert := range s.listeners.ClientTLS.ExpiringClients() {
 			page.ClientCertificates = append(page.ClientCertificates, protocol.ClientCertificate(cert))
 		}
+		for _, cert := range s.listeners.ClientTLS.RevokedClients() {
+			page.RevokedClients = append(page.RevokedClients, protocol.ClientCertificate(cert))
+		}
 		page.ClusterKey, page.ConfigSlips = s.describeClusterKey(), s.settings.reloaded.Load().Slips()
 		page.OldCopies = datadir.FindAside(s.disk.FileSystem(), s.cfg.DataDir)
 		if keys := s.settings.waiting.Load(); keys != nil {

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -14,6 +15,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/etcd/client/pkg/v3/transport"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
@@ -28,6 +30,7 @@ func TestTeamsPage(t *testing.T) {
 	t.Parallel()
 	setUp, removal, found := strings.Cut(readText(t, docs+"teams.md"), "\n## Remove a team\n")
 	require.True(t, found)
+	setUp, _, _ = strings.Cut(setUp, "\n## Rotate a certificate\n")
 	r := newReader(t, false)
 	r.follow(setUp)
 	r.run("cp access.yaml both.yaml")
@@ -110,6 +113,72 @@ func TestTeamsPage(t *testing.T) {
 		billing = dial("billing")
 		requireLockedOut()
 	}
+}
+
+// TestRotation follows the page's steps for a certificate and a password. The team's client moves
+// when the page says so, and sees no error.
+func TestRotation(t *testing.T) {
+	t.Parallel()
+	r, rest := newReader(t, false), readText(t, docs+"teams.md")
+	followUntil := func(words string) {
+		part, after, found := strings.Cut(rest, words)
+		require.True(t, found, words)
+		r.follow(part)
+		rest = after
+	}
+
+	// work starts a client that writes until it is stopped, and once more then.
+	work := func(dir, user, password string) (stop func()) {
+		base := filepath.Join(r.dir, dir, "shop")
+		files := transport.TLSInfo{TrustedCAFile: r.dir + "/ca.crt", CertFile: base + ".crt", KeyFile: base + ".key"}
+		cfg, err := files.ClientConfig()
+		require.NoError(t, err)
+		client, err := clientv3.New(clientv3.Config{
+			Endpoints: []string{r.address("127.0.0.1:2379")}, TLS: cfg, Username: user, Password: password,
+		})
+		require.NoError(t, err)
+		put := func() bool {
+			ctx, cancel := context.WithTimeout(context.Background(), memberPatience)
+			defer cancel()
+			_, err := client.Put(ctx, "/shop/k", "")
+			return assert.NoError(t, err)
+		}
+
+		var isStopped atomic.Bool
+		var running sync.WaitGroup
+		running.Go(func() {
+			for !isStopped.Load() && put() {
+			}
+		})
+		stop = sync.OnceFunc(func() {
+			isStopped.Store(true)
+			running.Wait()
+			put()
+			client.Close()
+		})
+		t.Cleanup(stop)
+		return stop
+	}
+
+	followUntil("\n## Rotate a certificate\n")
+	stop := work(".", "shop", "secret")
+	followUntil("When all clients of the team")
+	stop()
+	stop = work("renewed", "shop", "secret")
+	followUntil("When all clients log in")
+	stop()
+	stop = work("renewed", "shop-b", "second-secret")
+	followUntil("\n## Remove a team\n")
+	stop()
+
+	// The old credentials have ended, and the client that was missed is named.
+	require.Contains(t, r.runClient("dolmen ctl --user=shop:secret get /shop/k", true), "authentication failed")
+	r.runClient("dolmen ls --cacert=ca.crt --cert=shop.crt --key=shop.key --command-timeout=1s", true)
+	require.Regexp(t, `revoked certificate.*"shop" at 127.0.0.1`, r.run("dolmen status"))
+	require.Contains(t, r.runClient("dolmen certs revoke shop --keep shop.crt", true), "already revoked")
+	r.runClient("dolmen certs revoke shop --keep=", true)
+	r.run("dolmen certs revoke shop --keep renewed/shop.crt")
+	work("renewed", "", "")()
 }
 
 // TestConsoleAfterRevocation: the next certificate of a name does not inherit the session of a

@@ -61,7 +61,8 @@ type User struct {
 // Source names the file or the variable that has a password. It is zero if there is none.
 type Source struct {
 	File, Variable string
-	Line           int // in the YAML file
+	Line           int    // in the YAML file
+	Origin         string // the name of the YAML file, which File.Merge sets
 }
 
 // Role has the permissions of a role.

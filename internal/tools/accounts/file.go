@@ -37,7 +37,15 @@ type File struct {
 	Set
 
 	// mentions has each role of a user, in the order of the file.
-	mentions []*yaml.Node
+	mentions []mention
+	// origins has the name of the merged file that defines each user, role and setting.
+	origins map[string]string
+}
+
+// mention is a role in the list of a user.
+type mention struct {
+	role, origin string
+	line         int
 }
 
 // parser keeps the first mistake. Its methods return empty results for a node with a mistake.
@@ -216,7 +224,7 @@ func (p *parser) readUser(n *yaml.Node) (u User) {
 			p.fail(item, "the user has the role %q twice", role)
 		}
 		u.Roles = append(u.Roles, role)
-		p.mentions = append(p.mentions, &yaml.Node{Value: role, Line: item.Line})
+		p.mentions = append(p.mentions, mention{role: role, line: item.Line})
 	}
 	slices.Sort(u.Roles)
 

@@ -44,6 +44,8 @@ type Plan struct {
 	Steps []Step
 	// Kept has the further steps that Options.Prune would add.
 	Kept []Step
+	// Revoked has the added users whose earlier certificates stay revoked.
+	Revoked []string
 }
 
 // Step is one change.
@@ -86,7 +88,7 @@ func NewPlan(have *Cluster, file *File, o Options) (Plan, error) {
 	p.removeUsers()
 	p.removeRoles()
 
-	var plan Plan
+	plan := Plan{Revoked: p.findRevokedUsers()}
 	if !o.Prune {
 		p.steps, plan.Kept = slices.Clip(p.steps[:additions]), p.steps[additions:]
 	} else if err := p.checkAdministrators(); err != nil {
@@ -102,12 +104,12 @@ func NewPlan(have *Cluster, file *File, o Options) (Plan, error) {
 
 // checkRoles returns an error for the first role of a user that would not exist after the plan.
 func (f *File) checkRoles(have *Cluster, prune bool) error {
-	for _, mention := range f.mentions {
-		_, inFile := f.Roles[mention.Value]
-		_, inCluster := have.Roles[mention.Value]
-		if !inFile && mention.Value != auth.RootRole && (prune || !inCluster) {
-			text := fmt.Sprintf("the role %q is not defined; add it under roles", mention.Value)
-			return &FileError{mention.Line, text}
+	for _, m := range f.mentions {
+		_, inFile := f.Roles[m.role]
+		_, inCluster := have.Roles[m.role]
+		if !inFile && m.role != auth.RootRole && (prune || !inCluster) {
+			text := fmt.Sprintf("the role %q is not defined; add it under roles", m.role)
+			return fmt.Errorf("%s: %w", m.origin, &FileError{m.line, text})
 		}
 	}
 	return nil
@@ -195,6 +197,19 @@ func (p *planner) addUsers() {
 			}
 		}
 	}
+}
+
+// findRevokedUsers returns the users that the plan adds, and whose names have a revocation.
+func (p *planner) findRevokedUsers() (names []string) {
+	for _, name := range sortedNames(p.want.Users) {
+		_, exists := p.have.Users[name]
+		_, inCluster := p.have.Revocations[name]
+		_, inFile := p.want.Revocations[name]
+		if !exists && (inCluster || inFile) {
+			names = append(names, name)
+		}
+	}
+	return names
 }
 
 func (p *planner) removeUsers() {

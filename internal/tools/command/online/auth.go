@@ -130,24 +130,23 @@ const statusDrifted = 3
 // applyCall is a call of "auth apply".
 type applyCall struct {
 	*command.Process
-	format                            command.Format
-	prune, yes, dryRun, keepPasswords bool
+	format                                   command.Format
+	prune, yes, dryRun, keepPasswords, check bool
 
-	name, dir string // of the file
-	file      *accounts.File
-	client    *accounts.Client
-	revokers  revokers // asked only if the file lacks a user
+	file     *accounts.File // all files, merged
+	client   *accounts.Client
+	revokers revokers // asked only if the file lacks a user
 }
 
 // authApplyCommand returns the command "auth apply".
 func authApplyCommand(p *command.Process) *cobra.Command {
 	c := &applyCall{Process: p}
 	cmd := &cobra.Command{
-		Use:   "apply FILE",
+		Use:   "apply FILE...",
 		Short: "Make the users and roles of a cluster agree with a file, after a preview",
 		Long: `Shows how the cluster differs from the file, asks for confirmation, and sends only these changes.
 If the command is interrupted, run it again. It works with etcd clusters too. The file name - means
-standard input.
+standard input. Several files count as one, but each user and each role may be in only one of them.
 
   authentication: on
   users:
@@ -168,18 +167,26 @@ Only --prune takes anything away, and it never removes a revocation. Deleting a 
 its certificates from the cluster key. To compare a password, the command logs in as its user. The
 command turns authentication on if the file says so, and never turns it off.
 
+--check needs neither a cluster nor passwords, so it suits a pull request. It finds mistakes in the
+files, and roles that none of them defines.
+
 Exit status: 0 if the cluster agrees with the file, 1 after a failure, and 2 for wrong arguments. It
 is 3 if --dry-run has found changes to make, if authentication is off and the file does not say
 "authentication: off", or if it is on and the file does.`,
 		Example: "  dolmen auth apply access.yaml\n  dolmen auth apply access.yaml --prune --yes\n" +
-			"  dolmen auth apply access.yaml --prune --dry-run --keep-passwords",
-		Args: command.OneArgument("file"),
+			"  dolmen auth apply access.yaml --prune --dry-run --keep-passwords\n  dolmen auth apply teams/*.yaml --check",
+		Args: func(cmd *cobra.Command, args []string) error {
+			return command.OneArgument("file")(cmd, args[:min(len(args), 1)])
+		},
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if args[0] == standardStream && !c.yes && !c.dryRun {
+			if slices.Contains(args, standardStream) && !c.yes && !c.dryRun && !c.check {
 				return errors.New("standard input has the file, so the command cannot ask; add --yes or --dry-run")
 			}
-			if err := c.readFile(cmd.InOrStdin(), args[0]); err != nil {
-				return newFailure(fmt.Errorf("%s: %w\nNothing was changed", c.name, err))
+			if err := c.readFiles(cmd.InOrStdin(), args); err != nil {
+				return newFailure(fmt.Errorf("%w\nNothing was changed", err))
+			}
+			if c.check {
+				return newFailure(c.printCheck())
 			}
 
 			isDrift := false
@@ -201,29 +208,63 @@ is 3 if --dry-run has found changes to make, if authentication is off and the fi
 	flags.BoolVar(&c.keepPasswords, "keep-passwords", false,
 		"neither compare nor change the passwords of existing users")
 	flags.BoolVar(&c.dryRun, "dry-run", false, "show the changes, and exit with status 3 if there are any")
+	flags.BoolVar(&c.check, "check", false, "only check the files, without a cluster")
 	flags.BoolVarP(&c.yes, "yes", "y", false, "do not ask before the changes are made")
 	return cmd
 }
 
-func (c *applyCall) readFile(in io.Reader, name string) (err error) {
-	c.name, c.dir = "standard input", "."
-	if name != standardStream {
-		c.name, c.dir = name, filepath.Dir(name)
-		opened, err := os.Open(name)
-		if err != nil {
-			return errors.Unwrap(err) // without the name, which the caller adds
+// readFiles merges the named files into c.file.
+func (c *applyCall) readFiles(in io.Reader, names []string) error {
+	c.file = accounts.NewFile()
+	for _, name := range names {
+		file, err := parseAccounts(in, name)
+		if name == standardStream {
+			name = "standard input"
 		}
-		defer func() { _ = opened.Close() }() // it is only read
-		in = opened
+		if err == nil {
+			err = c.file.Merge(name, file)
+		}
+		if err != nil {
+			return fmt.Errorf("%s: %w", name, err)
+		}
 	}
-	c.file, err = accounts.Parse(in)
-	return err
+	return nil
 }
+
+func parseAccounts(in io.Reader, name string) (*accounts.File, error) {
+	if name == standardStream {
+		return accounts.Parse(in)
+	}
+	opened, err := os.Open(name)
+	if err != nil {
+		return nil, errors.Unwrap(err) // without the name, which the caller adds
+	}
+	defer func() { _ = opened.Close() }() // it is only read
+	return accounts.Parse(opened)
+}
+
+// printCheck checks c.file without a cluster.
+func (c *applyCall) printCheck() error {
+	if err := c.file.Check(); err != nil {
+		return err
+	}
+	users, roles := len(c.file.Users), len(c.file.Roles)
+	return c.format.Print(c.Stdout, map[string]int{"users": users, "roles": roles},
+		fmt.Sprintf("No mistakes were found. Users: %d, roles: %d.\n", users, roles))
+}
+
+// revokedNote is for a user that is added again, as after a revert. Its argument is the name.
+const revokedNote = `The earlier certificates for %[1]s stay revoked, so clients that have them cannot connect.
+Issue a new certificate, or accept the old one again:
+  dolmen certs client %[1]s
+  dolmen certs unrevoke %[1]s --keep FILE
+`
 
 // applyRecord is the result of "auth apply" as JSON.
 type applyRecord struct {
 	Changes []string `json:"changes"`
 	Kept    []string `json:"kept"` // the further changes with --prune
+	Revoked []string `json:"revoked,omitempty"` // the added users whose earlier certificates stay revoked
 	DryRun  bool     `json:"dry_run,omitempty"`
 }
 
@@ -236,18 +277,18 @@ func (c *applyCall) run(cmd *cobra.Command, access *remote.Access) (isDrift bool
 		return false, err
 	}
 	plan, err := c.makePlan(ctx, access, cluster)
-	if errors.As(err, new(*accounts.FileError)) {
-		err = fmt.Errorf("%s: %w", c.name, err)
-	}
 	if err != nil {
 		return false, fmt.Errorf("%w\nNothing was changed", err)
 	}
 
-	record := applyRecord{Changes: printSteps(messages, plan.Steps), DryRun: c.dryRun}
+	record := applyRecord{Changes: printSteps(messages, plan.Steps), Revoked: plan.Revoked, DryRun: c.dryRun}
 	if len(plan.Kept) > 0 {
 		fmt.Fprintln(messages, "The file lacks the following, which only --prune removes:")
 	}
 	record.Kept = printSteps(indented{messages}, plan.Kept)
+	for _, name := range plan.Revoked {
+		fmt.Fprintf(messages, revokedNote, command.Quote(name))
+	}
 
 	text := "There is nothing to change.\n"
 	switch {
@@ -313,9 +354,9 @@ func (c *applyCall) makePlan(ctx context.Context, a *remote.Access, have *accoun
 		if source == (accounts.Source{}) || c.keepPasswords && (exists || c.dryRun) {
 			continue
 		}
-		password, err := source.ReadPassword(c.dir, getenv)
+		password, err := source.ReadPassword(filepath.Dir(source.Origin), getenv)
 		if err != nil {
-			return accounts.Plan{}, err
+			return accounts.Plan{}, fmt.Errorf("%s: %w", source.Origin, err)
 		}
 		o.Passwords[name] = password
 		if exists {

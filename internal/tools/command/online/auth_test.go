@@ -246,3 +246,39 @@ func TestOldMemberTrustsKey(t *testing.T) {
 	require.True(t, found.trustKey)
 	require.Error(t, found.checkEnforced())
 }
+
+func TestAuthApplySeveralFiles(t *testing.T) {
+	dir, shopDir := t.TempDir(), t.TempDir()
+	write := func(name, text string) string { return servertest.WriteFile(t, dir, name, []byte(text)) }
+	common := write("common.yaml", "authentication: off\nroles: {reader: [{access: read, prefix: /a/}]}")
+	shop := servertest.WriteFile(t, shopDir, "shop.yaml", []byte("users: {shop: {roles: [reader], password-file: pw}}"))
+
+	t.Run("a check needs neither a cluster nor passwords", func(t *testing.T) {
+		nowhere := servertest.Address(t)
+		out, _ := run(t, nowhere, command.StatusOK, "auth", "apply", common, shop, "--check", "--json")
+		require.JSONEq(t, `{"users":1,"roles":1}`, out)
+
+		for want, files := range map[string][]string{
+			`shop.yaml: line 1: the role "reader" is not defined`: {shop},
+			"the user shop is also in":                            {common, shop, write("a.yaml", "users: {shop: {}}")},
+			"the role reader is also in":                          {common, write("b.yaml", "roles: {reader: []}")},
+			"authentication is also in":                           {common, write("c.yaml", "authentication: on")},
+			"needs the user root":                                 {write("d.yaml", "authentication: on")},
+		} {
+			_, errs := run(t, nowhere, command.StatusFailed, append([]string{"auth", "apply", "--check"}, files...)...)
+			require.Contains(t, errs, want)
+		}
+	})
+
+	t.Run("a user with a revocation is named when it is added", func(t *testing.T) {
+		m, client := startMember(t, "--bcrypt-cost=4")
+		servertest.WriteFile(t, shopDir, "pw", []byte("secret"))
+		_, err := client.RoleAdd(t.Context(), auth.Revocation{Name: "shop", Time: time.Now()}.Role())
+		require.NoError(t, err)
+
+		out, _ := run(t, m.Endpoints()[0], command.StatusOK, "auth", "apply", common, shop, "--yes")
+		require.Contains(t, out, "  dolmen certs client shop\n  dolmen certs unrevoke shop --keep FILE\n")
+		out, _ = run(t, m.Endpoints()[0], command.StatusOK, "auth", "apply", common, shop, "--prune")
+		require.Equal(t, "There is nothing to change.\n", out)
+	})
+}

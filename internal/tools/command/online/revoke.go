@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/protocol"
@@ -23,6 +24,7 @@ import (
 // RevokeCommand returns the command "certs revoke".
 func RevokeCommand(p *command.Process) *cobra.Command {
 	var form command.Format
+	var keep string
 	cmd := &cobra.Command{
 		Use:   "revoke NAME",
 		Short: "Revoke the certificates that were issued for a name so far",
@@ -30,24 +32,36 @@ func RevokeCommand(p *command.Process) *cobra.Command {
 their connections. Certificates that you issue afterwards work. The command needs a running cluster
 and an administrator. It does not change the user NAME or its password.
 
+To end an old certificate after a rotation, give the file of the new one in --keep. Only the
+certificates that were issued before that one are then revoked.
+
 Deleting a user also revokes its certificates. Commands that use the cluster key itself keep
 working, even if you revoke root.`,
-		Example: "  dolmen certs revoke app --cluster-key=cluster.key",
+		Example: "  dolmen certs revoke app --cluster-key=cluster.key\n  dolmen certs revoke app --keep new/app.crt",
 		Args:    command.OneArgument("name"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if args[0] == "" {
 				return errors.New("the name is empty")
 			}
+			r := auth.Revocation{Name: args[0]}
+			if cmd.Flags().Changed("keep") { // an empty variable must not revoke all certificates
+				var err error
+				if r, err = readRevocationBefore(keep, args[0]); err != nil {
+					return newFailure(fmt.Errorf("--keep: %w", err))
+				}
+			}
+
 			access, err := readLogin(cmd, p)
 			if err != nil {
 				return err
 			}
 			return newFailure(p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
-				return access.ExplainFailure(ctx, revoke(ctx, p, access, args[0], form))
+				return access.ExplainFailure(ctx, revoke(ctx, p, access, r, form))
 			}))
 		},
 	}
 	addAccessFlags(cmd.Flags(), accessFlags()...)
+	cmd.Flags().StringVar(&keep, "keep", "", "file with the oldest certificate that is to keep working")
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
 }
@@ -64,7 +78,9 @@ const maxClockWait = 5 * time.Second
 var errNoRevoker = errors.New("no member can revoke by name, which needs Dolmen 1.5 or later with a cluster key; " +
 	"for certificates of your own CA, use --client-crl-file")
 
-func revoke(ctx context.Context, p *command.Process, a *remote.Access, name string, form command.Format) error {
+// revoke stores a revocation. If r has no time, it revokes all certificates so far.
+func revoke(ctx context.Context, p *command.Process, a *remote.Access, r auth.Revocation, form command.Format) error {
+	name, keepsOne := r.Name, !r.Time.IsZero()
 	client, err := a.Connect()
 	if err != nil {
 		return err
@@ -83,15 +99,23 @@ func revoke(ctx context.Context, p *command.Process, a *remote.Access, name stri
 		return errNoRevoker
 	}
 
-	r := members.newRevocation(name)
+	now := members.newRevocation(name)
 	writing, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	if _, err := client.RoleAdd(writing, r.Role()); err != nil {
+	if !keepsOne {
+		r = now
+	} else if err := checkKept(writing, client, r, now.Time); err != nil {
+		return err
+	}
+	if _, err := client.RoleAdd(writing, r.Role()); err != nil && !errors.Is(err, rpctypes.ErrRoleAlreadyExist) {
 		return err
 	}
 
 	text := fmt.Sprintf("Revoked all certificates that were issued for %s until %s.\n", command.Quote(name),
 		r.Time.Format(time.RFC3339))
+	if keepsOne {
+		text += "The certificate in --keep and all later ones keep working.\n"
+	}
 	if errors.Is(userErr, rpctypes.ErrUserNotFound) {
 		text += "No user has this name. Check that it is the one that you gave to \"dolmen certs client\".\n"
 	}
@@ -110,6 +134,19 @@ func revoke(ctx context.Context, p *command.Process, a *remote.Access, name stri
 			"if it runs Dolmen 1.5 or later.\n", command.PrintableLines(strings.Join(members.silent, ", ")))
 	}
 	return members.checkEnforced()
+}
+
+// checkKept returns an error if the certificate that follows a revocation would not work.
+func checkKept(ctx context.Context, client clientv3.Auth, r auth.Revocation, now time.Time) error {
+	if r.Time.After(now.Add(maxClockWait)) {
+		return errors.New("the certificate in --keep is dated in the future; issue one with a correct clock")
+	}
+	later, err := findLaterRevocations(ctx, client, r)
+	if len(later) > 0 {
+		return errors.New("the certificate in --keep is already revoked; issue a new one, or accept this one again " +
+			"with `dolmen certs unrevoke`")
+	}
+	return err
 }
 
 // revokers sorts client URLs by whether their members refuse certificates that are revoked by name.

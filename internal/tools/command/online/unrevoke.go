@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/metadata"
 
 	"github.com/dolmen-io/dolmen/internal/base/input"
@@ -96,18 +97,9 @@ func readRevocationBefore(path, name string) (auth.Revocation, error) {
 func moveRevocation(ctx context.Context, client *accounts.Client, to auth.Revocation) (wasRevoked bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, client.Timeout)
 	defer cancel()
-	list, err := client.Auth.RoleList(ctx)
-	if err != nil {
-		return false, err
-	}
-	var later []string
-	for _, role := range list.Roles {
-		if r, ok := auth.ParseRevocation(role); ok && r.Name == to.Name && r.Time.After(to.Time) {
-			later = append(later, role)
-		}
-	}
+	later, err := findLaterRevocations(ctx, client.Auth, to)
 	if len(later) == 0 {
-		return false, nil
+		return false, err
 	}
 
 	if _, err := client.Auth.RoleAdd(ctx, to.Role()); err != nil && !errors.Is(err, rpctypes.ErrRoleAlreadyExist) {
@@ -120,4 +112,19 @@ func moveRevocation(ctx context.Context, client *accounts.Client, to auth.Revoca
 		}
 	}
 	return true, nil
+}
+
+// findLaterRevocations returns the roles of the revocations that have the same name as than, and a
+// later time.
+func findLaterRevocations(ctx context.Context, client clientv3.Auth, than auth.Revocation) (later []string, err error) {
+	list, err := client.RoleList(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, role := range list.Roles {
+		if r, ok := auth.ParseRevocation(role); ok && r.Name == than.Name && r.Time.After(than.Time) {
+			later = append(later, role)
+		}
+	}
+	return later, nil
 }
