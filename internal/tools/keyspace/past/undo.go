@@ -57,8 +57,8 @@ func (c *Client) NewUndo(ctx context.Context, r UndoRequest) (u Undo, err error)
 	return u, nil
 }
 
-// spaceTimeout bounds the request to one member in EndangersTarget. The page needs no quorum.
-const spaceTimeout = 2 * time.Second
+// spaceTimeout bounds the requests of EndangersTarget. The page needs no quorum.
+const spaceTimeout = 3 * time.Second
 
 // EndangersTarget reports whether the writes that Steps has found would start a compaction by size,
 // which may remove the target. It is false if no member tells its space, as with etcd.
@@ -68,13 +68,11 @@ func (u Undo) EndangersTarget(ctx context.Context) bool {
 		return false
 	}
 
-	for _, member := range u.members.URLs {
-		var page protocol.StatusPage
-		ctx, cancel := context.WithTimeout(ctx, spaceTimeout)
-		err := u.members.GetJSON(ctx, member+protocol.StatusPath, &page)
-		cancel()
-		if err == nil && page.Space != nil {
-			return page.CompactsBySize && page.Space.WouldCompact(growth.Added, growth.Replaced)
+	ctx, cancel := context.WithTimeout(ctx, spaceTimeout)
+	defer cancel()
+	for r := range askMembers[protocol.StatusPage](ctx, u.members, func() string { return protocol.StatusPath }) {
+		if r.err == nil && r.page.Space != nil {
+			return r.page.CompactsBySize && r.page.Space.WouldCompact(growth.Added, growth.Replaced)
 		}
 	}
 	return false
