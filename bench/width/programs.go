@@ -8,6 +8,8 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"os"
+	"path/filepath"
 	"strings"
 )
 
@@ -37,6 +39,29 @@ func ctl(args ...string) action {
 }
 
 func saveSnapshot(s *subject) error { return ctl("snapshot", "save", snapshotFile)(s) }
+
+const (
+	exportFile = "export.json"
+	strayKey   = prefix + "stray"
+)
+
+// exportAndAddKey exports the store's keys once, and adds a key that the file lacks.
+func exportAndAddKey(s *subject) error {
+	if _, err := os.Stat(filepath.Join(s.dir, exportFile)); err != nil {
+		if err := dolmen("export", "--prefix", prefix, "-o", exportFile)(s); err != nil {
+			return err
+		}
+	}
+	return errorOf(s.client.Put(s.ctx, strayKey, ""))
+}
+
+// pruneByHand does the least that an import must: it reads all keys, and deletes the stray one.
+func pruneByHand(s *subject) error {
+	if err := ctl("get", "--prefix", prefix)(s); err != nil {
+		return err
+	}
+	return errorOf(s.client.Delete(s.ctx, strayKey))
+}
 
 func proxy(args ...string) action {
 	return func(s *subject) error { return s.startProxy(args...) }

@@ -191,6 +191,13 @@ func commandRows() []row {
 		{name: "ctl snapshot save", call: saveSnapshot},
 		{name: "export, against ctl get --prefix", call: dolmen("export", "--prefix", prefix),
 			against: ctl("get", "--prefix", prefix)},
+		{name: "ls of a folder, against ctl get --count-only", call: dolmen("ls", "/"),
+			against: ctl("get", "--prefix", prefix, "--count-only", "-w", "fields")},
+		{name: "ls of all keys, against ctl get --prefix", call: dolmen("ls", prefix),
+			against: ctl("get", "--prefix", prefix)},
+		{name: "import --prune of one key, against ctl get --prefix", before: []action{exportAndAddKey},
+			call:    dolmen("import", exportFile, "--prefix", prefix, "--prune", "--yes"),
+			against: pruneByHand},
 	}
 }
 

@@ -44,7 +44,7 @@ func knownFlags(t *testing.T) map[string]bool {
 		"ctl options", "help ctl get", "help ctl member add", "help ctl role grant-permission",
 		"help ctl endpoint status", "help ctl compaction", "help top", "help status", "help audit verify",
 		"help ctl user add", "help check", "help wal dump", "help snapshot restore", "help snapshot status",
-		"help mirror", "help export", "help import",
+		"help mirror", "help export", "help import", "help ls",
 		"help history", "help diff", "help undo", "help cluster replace", "help console", "help backup prune",
 		"help backup verify", "help migrate plan", "help migrate run", "help migrate status", "help grpc-proxy start",
 		"help gateway start", "help migrate back", "help cluster take-over", "help cluster lost-writes",

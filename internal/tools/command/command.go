@@ -189,6 +189,7 @@ func (p *Process) NewRootCommand() *cobra.Command {
 		SilenceErrors:     true,
 		SilenceUsage:      true,
 		CompletionOptions: cobra.CompletionOptions{DisableDefaultCmd: true},
+		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error { return Failure(p.UseContext(cmd.Flags())) },
 	}
 	root.SetOut(p.Stdout)
 	root.SetErr(p.Stderr)

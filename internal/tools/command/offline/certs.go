@@ -91,6 +91,7 @@ log in with a password.`,
 		RunE: func(_ *cobra.Command, args []string) error { return c.run(args[0], time.Now()) },
 	}
 	cmd.Flags().StringVar(&c.key, config.ClusterKeyFlag, "", "file of the cluster key (or DOLMEN_CLUSTER_KEY)")
+	command.AddContextFlag(cmd.Flags())
 	cmd.Flags().StringVar(&c.dir, "out-dir", ".", "directory for the three files")
 	cmd.Flags().StringVar(&c.validity, "valid-for", "10y", "how long the certificate lasts, as in 90d or 2y")
 	cmd.Flags().BoolVar(&c.noUser, "no-user", false, "name no user in the certificate; NAME is for the files and for revoking")

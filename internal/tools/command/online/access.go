@@ -37,15 +37,17 @@ func accessFlagsWithoutTimeouts() []string {
 func addAccessFlags(flags *pflag.FlagSet, names ...string) {
 	etcdctl := &cobra.Command{}
 	addCtlFlags(etcdctl)
-	addClusterKeyFlag(etcdctl)
+	addOwnFlags(etcdctl)
 	for _, name := range names {
 		flags.AddFlag(etcdctl.PersistentFlags().Lookup(name))
 	}
-	command.SetSection(flags, command.ConnectionFlags, names...)
+	command.AddContextFlag(flags)
+	command.SetSection(flags, command.ConnectionFlags, append(names, command.ContextFlag)...)
 }
 
-// addClusterKeyFlag adds the global flag that etcdctl lacks.
-func addClusterKeyFlag(root *cobra.Command) {
+// addOwnFlags adds the global flags that etcdctl lacks.
+func addOwnFlags(root *cobra.Command) {
+	command.AddContextFlag(root.PersistentFlags())
 	root.PersistentFlags().String(config.ClusterKeyFlag, "",
 		"act as root with the members' cluster key, instead of --cacert, --cert and --key (or DOLMEN_CLUSTER_KEY)")
 }
@@ -54,7 +56,7 @@ func addClusterKeyFlag(root *cobra.Command) {
 func CutClientFlags(args []string) (flags, rest []string) {
 	etcdctl := &cobra.Command{}
 	addCtlFlags(etcdctl)
-	addClusterKeyFlag(etcdctl)
+	addOwnFlags(etcdctl)
 	known := etcdctl.PersistentFlags()
 	known.SetInterspersed(false)
 	known.SetOutput(io.Discard)
@@ -102,6 +104,9 @@ func readAccess(flags *pflag.FlagSet, environ []string) (*remote.Access, error) 
 	a.SkipVerify, _ = flags.GetBool("insecure-skip-tls-verify")
 	a.DialTimeout, _ = flags.GetDuration("dial-timeout")
 	a.Timeout, _ = flags.GetDuration("command-timeout")
+	if !flags.Changed("endpoints") {
+		a.Context = command.Getenv(environ, command.ContextVariable)
+	}
 	return a, readClusterKey(a, flags, environ)
 }
 
@@ -144,10 +149,10 @@ func completeUserFlag(flags *pflag.FlagSet, environ []string) {
 	}
 }
 
-// repeatTLSFlags returns the flags for certificates that were given, quoted for a shell, so that a
-// message can name another command for the same cluster.
+// repeatTLSFlags returns the flags for certificates and the context that were given, quoted for a
+// shell, so that a message can name another command for the same cluster.
 func repeatTLSFlags(flags *pflag.FlagSet) (text string) {
-	names := []string{"cacert", "cert", "key", "insecure-skip-tls-verify", config.ClusterKeyFlag}
+	names := []string{"cacert", "cert", "key", "insecure-skip-tls-verify", config.ClusterKeyFlag, command.ContextFlag}
 	flags.Visit(func(f *pflag.Flag) {
 		if slices.Contains(names, f.Name) {
 			text += " --" + f.Name + "=" + command.Quote(f.Value.String())

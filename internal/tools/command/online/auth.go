@@ -174,7 +174,8 @@ Exit status: 0 if the cluster agrees with the file, 1 after a failure, and 2 for
 is 3 if --dry-run has found changes to make, if authentication is off and the file does not say
 "authentication: off", or if it is on and the file does.`,
 		Example: "  dolmen auth apply access.yaml\n  dolmen auth apply access.yaml --prune --yes\n" +
-			"  dolmen auth apply access.yaml --prune --dry-run --keep-passwords\n  dolmen auth apply teams/*.yaml --check",
+			"  dolmen auth apply access.yaml --prune --dry-run --keep-passwords\n" +
+			"  dolmen auth apply teams/*.yaml --check",
 		Args: func(cmd *cobra.Command, args []string) error {
 			return command.OneArgument("file")(cmd, args[:min(len(args), 1)])
 		},
@@ -263,7 +264,7 @@ Issue a new certificate, or accept the old one again:
 // applyRecord is the result of "auth apply" as JSON.
 type applyRecord struct {
 	Changes []string `json:"changes"`
-	Kept    []string `json:"kept"` // the further changes with --prune
+	Kept    []string `json:"kept"`              // the further changes with --prune
 	Revoked []string `json:"revoked,omitempty"` // the added users whose earlier certificates stay revoked
 	DryRun  bool     `json:"dry_run,omitempty"`
 }
@@ -297,7 +298,7 @@ func (c *applyCall) run(cmd *cobra.Command, access *remote.Access) (isDrift bool
 		text = dryRunNote + "\n"
 	default:
 		if !c.yes {
-			if err := askConfirmation(messages, cmd.InOrStdin()); err != nil {
+			if err := askConfirmation(messages, cmd.InOrStdin(), access); err != nil {
 				return false, err
 			}
 		}

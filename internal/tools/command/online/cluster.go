@@ -91,7 +91,10 @@ func (c *replaceCall) run(cmd *cobra.Command, name string) (err error) {
 		}
 	}
 	if in := cmd.InOrStdin(); command.IsTerminal(in) {
-		o.Confirm = func(ctx context.Context, warning string) error { return c.confirm(ctx, in, warning) }
+		o.Confirm = func(ctx context.Context, warning string) error {
+			fmt.Fprintln(c.Stderr, command.PrintableLines(warning))
+			return awaitConfirmation(ctx, c.Stderr, in, o.Client.Access)
+		}
 	}
 
 	defer c.bar.Clear()
@@ -106,16 +109,10 @@ func (c *replaceCall) printEvent(e repair.Event) {
 	_ = c.form.Print(c.Stdout, e, e.String()) // a closed output must not end the replacement
 }
 
-// confirm prints a warning, and returns an error unless the operator answers yes before ctx ends.
-func (c *replaceCall) confirm(ctx context.Context, in io.Reader, warning string) error {
-	fmt.Fprintln(c.Stderr, command.PrintableLines(warning))
-	return awaitConfirmation(ctx, c.Stderr, in)
-}
-
 // awaitConfirmation is askConfirmation, but gives up when ctx ends.
-func awaitConfirmation(ctx context.Context, out io.Writer, in io.Reader) error {
+func awaitConfirmation(ctx context.Context, out io.Writer, in io.Reader, cluster *remote.Access) error {
 	answer := make(chan error, 1)
-	go func() { answer <- askConfirmation(out, in) }() // abandoned after a signal
+	go func() { answer <- askConfirmation(out, in, cluster) }() // abandoned after a signal
 	select {
 	case <-ctx.Done():
 		return ctx.Err()
@@ -250,7 +247,7 @@ func confirmShrink(
 		return nil
 	}
 	fmt.Fprintln(p.Stdout, command.PrintableLines(warning))
-	return askConfirmation(p.Stdout, cmd.InOrStdin())
+	return askConfirmation(p.Stdout, cmd.InOrStdin(), a)
 }
 
 // needsRemoval reports whether one of the names may be that of a member. Flags that are unusable

@@ -23,7 +23,10 @@ func CompletionCommand() *cobra.Command {
 		Short: "Print a script that completes commands and flags in a shell",
 		Long: `Prints a completion script for a shell. Once the shell has loaded the script, the tab key completes
 dolmen's commands and flags, including the flags of a member and of "dolmen ctl". Bash needs the
-package bash-completion, and zsh needs "autoload -Uz compinit && compinit" before the script.`,
+package bash-completion, and zsh needs "autoload -Uz compinit && compinit" before the script.
+
+The tab key also completes contexts, keys and users. For keys and users, it asks the cluster that
+the command line or the environment names, and gives up within a second.`,
 		Example: "  source <(dolmen completion bash)                                         this bash\n" +
 			"  echo 'source <(dolmen completion bash)' >> ~/.bashrc                     every bash\n" +
 			"  echo 'source <(dolmen completion zsh)' >> ~/.zshrc                       every zsh\n" +
@@ -84,10 +87,14 @@ func completeArgs(root *cobra.Command, args []string) ([]string, cobra.ShellComp
 	return lines[:last], cobra.ShellCompDirective(directive)
 }
 
+// IsCompletion reports whether args are a shell's request for completions.
+func IsCompletion(args []string) bool {
+	return len(args) > 1 && (args[0] == cobra.ShellCompRequestCmd || args[0] == cobra.ShellCompNoDescRequestCmd)
+}
+
 // IsMemberCompletion reports whether args are a shell's request to complete the flags of a member.
 func IsMemberCompletion(args []string) bool {
-	return len(args) > 1 && strings.HasPrefix(args[1], "-") &&
-		(args[0] == cobra.ShellCompRequestCmd || args[0] == cobra.ShellCompNoDescRequestCmd)
+	return IsCompletion(args) && strings.HasPrefix(args[1], "-")
 }
 
 // CompleteMemberFlags writes the completions of the last argument of a command line that runs a

@@ -13,14 +13,19 @@ import (
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
+// needsNoMember reports whether a command of etcdctl works without a cluster.
+func needsNoMember(cmd *cobra.Command) bool {
+	names := []string{"version", "help", "options", "completion", "restore", cobra.ShellCompRequestCmd}
+	return slices.Contains(names, cmd.Name())
+}
+
 // applyCertificates gives a command of etcdctl a certificate from the cluster key, if its flags or
 // variables name one. It reports whether they do. Otherwise it converts the certificate files, if
 // etcdctl cannot read them.
 func applyCertificates(p *command.Process, cmd *cobra.Command) (hasKey bool, err error) {
 	defer func() { cmd.SilenceUsage = cmd.SilenceUsage || err != nil }()
 
-	needNoMember := []string{"version", "help", "options", "completion", "restore", cobra.ShellCompRequestCmd}
-	if slices.Contains(needNoMember, cmd.Name()) {
+	if needsNoMember(cmd) {
 		return false, nil
 	}
 

@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"strings"
+	"unicode"
 	"unicode/utf8"
 
 	"github.com/spf13/cobra"
@@ -26,6 +27,7 @@ type importCall struct {
 	format              command.Format
 	toPrefix            string
 	yes, dryRun, values bool
+	isDrift             bool // a dry run with --prune has found a difference
 
 	access *remote.Access
 	flags  string // for the access, but not the endpoints, and quoted for a shell
@@ -38,8 +40,13 @@ func ImportCommand(p *command.Process) *cobra.Command {
 		Use:   "import FILE",
 		Short: "Write the keys of a file to a cluster, after a preview",
 		Long: `Reads a file from "dolmen export", "etcdctl get -w json" or "consul kv export". The command shows
-which keys it would create or change, asks for confirmation, and writes them. It deletes no keys,
-and writes nothing if the file contains an error. The file name - means standard input.
+which keys it would create or change, asks for confirmation, and writes them. It writes nothing
+if the file contains an error. The file name - means standard input.
+
+Only --prune deletes keys: those within --prefix, or within --to-prefix if given, that the file
+lacks. It spares keys with a lease, and refuses a file without keys in --prefix. To restore a prefix
+exactly, give both --prune and --overwrite. With --prune and --dry-run, the exit status is 3 if the
+cluster differs from the file.
 
 The command skips these keys:
   - Keys that exist with another value, unless you give --overwrite.
@@ -52,6 +59,7 @@ before the others. If the command is interrupted, run it again to write the rest
 clusters too.`,
 		Example: "  dolmen import app.json\n  dolmen import app.json --overwrite --values --dry-run\n" +
 			"  dolmen import all.json --prefix /app/ --yes\n" +
+			"  dolmen import app.json --prefix /app/ --prune --overwrite\n" +
 			"  dolmen import all.json --prefix /staging/ --to-prefix /production/",
 		Args: command.OneArgument("file"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -61,7 +69,14 @@ clusters too.`,
 			if cmd.Flags().Changed("to-prefix") {
 				c.NewPrefix = &c.toPrefix
 			}
-			return newFailure(c.run(cmd, args[0]))
+			if err := c.checkPrune(); err != nil {
+				return err
+			}
+			err := c.run(cmd, args[0])
+			if err == nil && c.isDrift {
+				return command.NewExitError(statusDrifted, nil)
+			}
+			return newFailure(err)
 		},
 	}
 	flags := cmd.Flags()
@@ -71,6 +86,7 @@ clusters too.`,
 	flags.StringVar(&c.toPrefix, "to-prefix", "",
 		"new prefix that replaces --prefix in each key; without --prefix, it is put before each key")
 	flags.BoolVar(&c.Overwrite, "overwrite", false, "also write keys that exist with another value")
+	flags.BoolVar(&c.Prune, "prune", false, "also delete the keys within the prefix that the file lacks")
 	flags.BoolVar(&c.Leased, "include-leased", false,
 		"also write keys with a live lease; a lock can then have two holders")
 	flags.BoolVar(&c.WithoutLease, "without-lease", false,
@@ -80,6 +96,20 @@ clusters too.`,
 	flags.BoolVarP(&c.yes, "yes", "y", false, "do not ask before the keys are written")
 	flags.StringVar(&c.Dir, "scratch-dir", "", "directory for temporary files (default: the system's)")
 	return cmd
+}
+
+// checkPrune refuses a prefix with which --prune would reach keys that the user has not meant.
+func (c *importCall) checkPrune() error {
+	last, _ := utf8.DecodeLastRuneInString(c.Target())
+	switch {
+	case !c.Prune:
+	case c.Prefix == "" || c.Target() == "":
+		return errors.New("--prune needs --prefix, and neither that nor --to-prefix may be empty")
+	case unicode.IsLetter(last) || unicode.IsDigit(last):
+		return fmt.Errorf("--prune would also delete keys such as %s; end the prefix with its separator, as in %s",
+			command.Quote(c.Target()+"2/key"), command.Quote(c.Target()+"/"))
+	}
+	return nil
 }
 
 // run imports the file with the given name. It prints a preview of the changes, asks for
@@ -117,7 +147,10 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 
 	messages := c.format.Messages(c.Process)
 	preview, err := c.printPreview(cmd.Context(), messages, file)
+	c.isDrift = c.Prune && c.dryRun && preview.Steps()+preview.Skipped > 0
 	switch {
+	case errors.Is(err, transfer.ErrNothingToKeep):
+		return fmt.Errorf("%s: %w\nNothing was written. Check the file and --prefix", name, err)
 	case errors.As(err, new(*transfer.FileError)):
 		return fmt.Errorf("%s, %w\nNothing was written", name, err)
 	case errors.As(err, new(*transfer.DeniedError)):
@@ -125,16 +158,18 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 			"or name another user with --user", name, err)
 	case err != nil:
 		return c.access.ExplainFailure(cmd.Context(), err)
-	case preview.Created+preview.Changed == 0:
+	case preview.Steps() == 0:
 		fmt.Fprintln(messages, "There is nothing to write.")
 		return c.printResult(preview, revert.Result{Skipped: preview.Skipped})
 	case c.dryRun:
 		fmt.Fprintln(messages, dryRunNote)
 		// Result.Restored counts the keys that get a value, in an import as in an undo.
-		planned := revert.Result{Restored: preview.Created + preview.Changed, Skipped: preview.Skipped}
+		planned := revert.Result{
+			Restored: preview.Created + preview.Changed, Deleted: preview.Deleted, Skipped: preview.Skipped,
+		}
 		return c.printResult(preview, planned)
 	case !c.yes:
-		if err := askConfirmation(messages, cmd.InOrStdin()); err != nil {
+		if err := askConfirmation(messages, cmd.InOrStdin(), c.access); err != nil {
 			return err
 		}
 	}
@@ -164,13 +199,17 @@ func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file 
 		return preview, err
 	}
 
-	fmt.Fprintf(messages, "%d created, %d changed, %d unchanged, %d skipped\n", preview.Created, preview.Changed,
-		preview.Same, preview.Skipped)
+	fmt.Fprintf(messages, "%d created, %d changed, ", preview.Created, preview.Changed)
+	if c.Prune {
+		fmt.Fprintf(messages, "%d deleted, ", preview.Deleted)
+	}
+	fmt.Fprintf(messages, "%d unchanged, %d skipped\n", preview.Same, preview.Skipped)
 	for _, hint := range []struct {
 		keys int
 		text string
 	}{
 		{preview.Outside, "Left out because they do not begin with the prefix: %d.\n"},
+		{preview.Spared, "Not deleted because they have a lease: %d.\n"},
 		{preview.Flagged, "Keys whose Consul flags are not imported: %d.\n"},
 		{skipped[transfer.Exists], "Left alone because they exist: %d. To replace their values, add --overwrite.\n"},
 		{skipped[revert.Leased], "Left alone because they have a live lease: %d. Such keys can be locks, which would " +
@@ -183,6 +222,10 @@ func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file 
 		}
 	}
 
+	if preview.Deleted > preview.Changed+preview.Same+preview.Skipped {
+		fmt.Fprintln(messages, "Warning: this deletes most keys of the prefix. Check that the file is complete.")
+	}
+
 	// From /staging/ to /production, the key /staging/a becomes /productiona.
 	if c.Prefix != "" && c.toPrefix != "" && strings.HasSuffix(c.Prefix, "/") != strings.HasSuffix(c.toPrefix, "/") {
 		fmt.Fprintln(messages, "Only one of --prefix and --to-prefix ends with a slash. Check the new names above.")
@@ -190,17 +233,16 @@ func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file 
 	return preview, nil
 }
 
-// write writes the keys that the preview has listed as created or changed. It prints the result
-// even if the writing stops halfway. It also prints each key that must be skipped after all. If
-// the reason is a change since the preview, an ended lease or the key's size, write returns an
-// error with advice.
+// write makes the changes of the preview. It prints the result even if the writing stops halfway.
+// It also prints each key that must be skipped after all. If the reason is a change since the
+// preview, an ended lease or the key's size, write returns an error with advice.
 func (c *importCall) write(ctx context.Context, messages io.Writer, preview transfer.Preview) error {
 	skipped := map[string]int{} // counts the keys that Write leaves alone after all, by the reason
 	result, err := c.Write(ctx, func(s revert.Step) {
 		skipped[s.Skipped]++
 		fmt.Fprintf(messages, "! %s  skipped: %s\n", quoteKey(s.Key()), s.Skipped)
 	})
-	progress := fmt.Sprintf("after %d of %s", result.Restored, countKeys(preview.Created+preview.Changed))
+	progress := fmt.Sprintf("after %d of %s", result.Restored+result.Deleted, countKeys(preview.Steps()))
 	if err != nil && ctx.Err() != nil {
 		err = command.Interruption(fmt.Sprintf("The import was interrupted %s.\n%s.", progress, adviseOnRest(err)))
 	} else if err != nil {
@@ -219,6 +261,7 @@ func (c *importCall) write(ctx context.Context, messages io.Writer, preview tran
 // importRecord is the result of an import, in JSON.
 type importRecord struct {
 	Written      int   `json:"written"`
+	Deleted      int   `json:"deleted,omitempty"`
 	Unchanged    int   `json:"unchanged"`
 	Skipped      int   `json:"skipped"`
 	Transactions int   `json:"transactions"`
@@ -238,8 +281,12 @@ func (c *importCall) printResult(preview transfer.Preview, r revert.Result) erro
 		if c.Leased {
 			undo += " --include-leased"
 		}
+		done := countKeys(r.Restored)
+		if r.Deleted > 0 {
+			done += fmt.Sprint(" and deleted ", r.Deleted)
+		}
 		text = fmt.Sprintf("Wrote %s, the last at revision %d. To take that back, type:\n  %s\n",
-			countKeys(r.Restored), r.Revision, c.access.CommandLine(undo, c.flags))
+			done, r.Revision, c.access.CommandLine(undo, c.flags))
 		// Each transaction of the import has raised the revision by one. Any further revisions
 		// since r.Previous, the one before the import, are from other clients.
 		if r.Revision-r.Previous > int64(r.Transactions) {
@@ -248,8 +295,8 @@ func (c *importCall) printResult(preview transfer.Preview, r revert.Result) erro
 		}
 	}
 	return c.format.Print(c.Stdout, importRecord{
-		Written: r.Restored, Unchanged: preview.Same, Skipped: r.Skipped, Transactions: r.Transactions,
-		Revision: r.Revision, Previous: r.Previous, DryRun: c.dryRun,
+		Written: r.Restored, Deleted: r.Deleted, Unchanged: preview.Same, Skipped: r.Skipped,
+		Transactions: r.Transactions, Revision: r.Revision, Previous: r.Previous, DryRun: c.dryRun,
 	}, text)
 }
 

@@ -145,3 +145,62 @@ func TestDeadEndpoint(t *testing.T) {
 	out, _ := run(t, down, command.StatusFailed, "status", "-w", "table", "--dial-timeout=10s")
 	require.Contains(t, out, "No member answers at "+down+" (connection refused)")
 }
+
+func TestImportPrune(t *testing.T) {
+	m, client := startMember(t)
+	at, dir := m.Endpoints()[0], t.TempDir()
+	write := func(name, text string) string { return servertest.WriteFile(t, dir, name, []byte(text)) }
+	const a, b = `{"key":"/app/a","value":"1"}`, `{"key":"/app/b","value":"2"}`
+	file := write("app.json", "["+a+","+b+`,{"key":"/copy/extra","value":"outside"}]`)
+	for _, key := range []string{"/app/a", "/app/extra", "/app/busy", "/app2/k", "/copy/extra"} {
+		change(t, client, key, "old")
+	}
+	lease, err := client.Grant(t.Context(), 1000)
+	require.NoError(t, err)
+	_, err = client.Put(t.Context(), "/app/lock", "held", clientv3.WithLease(lease.ID))
+	require.NoError(t, err)
+	prune := func(status int, args ...string) string {
+		t.Helper()
+		out, errs := run(t, at, status, append([]string{"import", "--prune", "--overwrite"}, args...)...)
+		return out + errs
+	}
+
+	t.Run("a slip deletes nothing", func(t *testing.T) {
+		before := readValues(t, client, "/")
+		prune(command.StatusUsage, file, "--yes")
+		prune(command.StatusUsage, file, "--yes", "--prefix=/app")
+		prune(command.StatusUsage, file, "--yes", "--prefix=/app/", "--to-prefix=")
+		prune(command.StatusUsage, file, "--yes", "--prefix=/app/", "--to-prefix=/cop")
+		for _, text := range []string{"", "[]", "[" + a + ",", a + "\n", `[{"key":"/other/a","value":""}]`} {
+			prune(command.StatusFailed, write("bad.json", text), "--yes", "--prefix=/app/")
+		}
+		require.Contains(t, prune(statusDrifted, file, "--prefix=/app/", "--dry-run"),
+			"1 created, 1 changed, 2 deleted, 0 unchanged, 0 skipped\n")
+		require.Equal(t, before, readValues(t, client, "/"))
+	})
+
+	t.Run("a key that changes after the preview stays", func(t *testing.T) {
+		answer := lateAnswer(func() { change(t, client, "/app/busy", "new") })
+		status, output := runAnswering(t, ImportCommand, []string{"ETCDCTL_ENDPOINTS=" + at}, answer,
+			"import", file, "--prefix=/app/", "--prune", "--overwrite", "--include-leased")
+
+		require.Equal(t, command.StatusFailed, status)
+		require.Contains(t, output, "Wrote 2 keys and deleted 1,")
+		want := map[string]string{
+			"/app/a": "1", "/app/b": "2", "/app/busy": "new", "/app/lock": "held", "/app2/k": "old",
+		}
+		require.Equal(t, want, readValues(t, client, "/app"))
+
+		require.Contains(t, prune(command.StatusOK, file, "--prefix=/app/", "--yes", "--json"), `"deleted":1`)
+		prune(command.StatusOK, file, "--prefix=/app/", "--dry-run")
+	})
+
+	t.Run("only the new prefix is pruned", func(t *testing.T) {
+		change(t, client, "/app/extra", "old")
+		for range 2 {
+			prune(command.StatusOK, file, "--prefix=/app/", "--to-prefix=/copy/", "--yes")
+			require.Equal(t, map[string]string{"/copy/a": "1", "/copy/b": "2"}, readValues(t, client, "/copy/"))
+		}
+		require.Contains(t, readValues(t, client, "/app/"), "/app/extra")
+	})
+}

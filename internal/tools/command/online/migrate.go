@@ -321,7 +321,8 @@ func (f *migrateFlags) runPlan(ctx context.Context, direction rolling.Direction)
 			if err := f.printForecast(f.Stdout, m, task); err != nil {
 				return err
 			}
-			if err := askConfirmation(f.format.Messages(f.Process), f.cmd.InOrStdin()); err != nil {
+			cluster := &remote.Access{Endpoints: m.plan.Endpoints}
+			if err := askConfirmation(f.format.Messages(f.Process), f.cmd.InOrStdin(), cluster); err != nil {
 				return err
 			}
 		}
@@ -336,9 +337,10 @@ func (f *migrateFlags) runPlan(ctx context.Context, direction rolling.Direction)
 	}))
 }
 
-// askConfirmation asks the operator whether to begin. It returns an error unless the answer is yes.
-func askConfirmation(out io.Writer, in io.Reader) error {
-	fmt.Fprint(out, "\nApply these changes? [y/N] ")
+// askConfirmation asks the operator whether to change a cluster. It returns an error unless the
+// answer is yes.
+func askConfirmation(out io.Writer, in io.Reader, cluster *remote.Access) error {
+	fmt.Fprintf(out, "\nApply these changes to %s? [y/N] ", command.PrintableLines(cluster.NameCluster()))
 	answer, err := bufio.NewReader(in).ReadString('\n')
 	if err != nil && !errors.Is(err, io.EOF) {
 		return err

@@ -61,7 +61,7 @@ func TestMigrate(t *testing.T) {
 	require.True(t, strings.HasSuffix(out, "\nSteps:\n  stop a\n"), out)
 
 	out, errs := run(command.StatusFailed, "run", "-f", file)
-	require.Contains(t, out, "\nApply these changes? [y/N] ")
+	require.Contains(t, out, "\nApply these changes to the cluster at http")
 	require.Equal(t, "Error: nothing was changed; answer y, or add --yes\n", errs)
 	require.NoFileExists(t, stopped)
 	out, _ = run(command.StatusOK, "run", "-f", file, "--yes")
@@ -170,5 +170,5 @@ func TestMigrateRefuses(t *testing.T) {
 		_, errs := run(t, "", tc.status, append([]string{"migrate"}, strings.Fields(tc.args)...)...)
 		require.Contains(t, errs, tc.says, tc.args)
 	}
-	require.NoError(t, askConfirmation(&bytes.Buffer{}, strings.NewReader("Yes\n")))
+	require.NoError(t, askConfirmation(&bytes.Buffer{}, strings.NewReader("Yes\n"), &remote.Access{}))
 }

@@ -156,6 +156,7 @@ and the exit status is 1.`,
 	}
 	from.addFlags(cmd, "from", "old", p.Environ)
 	to.addFlags(cmd, "to", "new", p.Environ)
+	command.AddContextFlag(cmd.Flags()) // for the old cluster, as in useEnvironment
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	cmd.Flags().BoolVar(&o.CutOver, "cut-over", false,
 		"make the old cluster refuse puts, wait until the new cluster has caught up, compare all keys, and exit")

@@ -48,7 +48,7 @@ func call(t *testing.T, endpoint string, args ...string) (status int, out, errs 
 	p := &c.Process
 	status = c.Run(HistoryCommand(p), DiffCommand(p), UndoCommand(p), MigrateCommand(p, nil), MirrorCommand(p),
 		ExportCommand(p), ImportCommand(p), StatusCommand(p), AuditCommand(p), ClusterCommand(p),
-		TopCommand(p), AuthCommand(p), RevokeCommand(p), UnrevokeCommand(p),
+		LsCommand(p), TopCommand(p), AuthCommand(p), RevokeCommand(p), UnrevokeCommand(p),
 		backup.NewCommand(p, BackupCommands(p)...)).Status
 	return status, c.Out.String(), c.Errs.String()
 }
@@ -153,7 +153,7 @@ func TestPast(t *testing.T) {
 	out, errs = run("", command.StatusFailed, "undo", "--prefix", "app/", "--to", "6")
 	require.Equal(t, "Error: nothing was changed; answer y, or add --yes\n", errs)
 	require.Contains(t, out, "Back to revision 6:\n+ \"app/\\x1b[2J\"  4 B\n")
-	require.Contains(t, out, "4 created, 0 changed, 0 deleted\n\nApply these changes? [y/N] ")
+	require.Contains(t, out, "4 created, 0 changed, 0 deleted\n\nApply these changes to the cluster at ")
 	out, _ = run("y\n", command.StatusOK, "undo", "--prefix", "app/", "--to", "6")
 	require.Contains(t, out,
 		"Restored 4 and deleted 0 keys at revision 8.\nTo take that back, repeat the command with --changed-between 7,8 instead of --to.\n")

@@ -172,7 +172,7 @@ func (c *siteCall) planAndConfirm(
 		return err
 	}
 	if !c.yes && (plan.IsDangerous || plan.HasWarnings && command.IsTerminal(c.in)) {
-		if err := awaitConfirmation(ctx, c.Stderr, c.in); err != nil {
+		if err := awaitConfirmation(ctx, c.Stderr, c.in, c.access); err != nil {
 			return err
 		}
 	}

@@ -104,10 +104,10 @@ func (c *siteCall) askAboutDrill(ctx context.Context) error {
 		return errDrillUndecided
 	}
 
-	fmt.Fprint(c.Stderr, `This site has the writes of a drill. With which data shall it take over?
+	fmt.Fprintf(c.Stderr, `This site has the writes of a drill. With which data shall %s take over?
   discard   the source's data from before the drill
   keep      the present data, with the drill's writes and deletions
-Type discard or keep: `)
+Type discard or keep: `, c.access.NameCluster())
 
 	lines := bufio.NewReader(c.in)
 	answer := make(chan string, 1)

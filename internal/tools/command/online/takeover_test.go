@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
@@ -39,7 +40,7 @@ func TestTakeOverFlags(t *testing.T) {
 }
 
 func TestQuestionAboutDrill(t *testing.T) {
-	c := siteCall{Process: &command.Process{Stderr: io.Discard}, in: strings.NewReader("\n")}
+	c := siteCall{Process: &command.Process{Stderr: io.Discard}, in: strings.NewReader("\n"), access: &remote.Access{}}
 	require.ErrorIs(t, c.askAboutDrill(t.Context()), errDrillUndecided)
 
 	c.asksAboutDrill = true

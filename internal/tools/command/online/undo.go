@@ -256,7 +256,7 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 			revert.Result{Restored: list.created + list.changed, Deleted: list.deleted, Skipped: list.skipped})
 	}
 	if !f.yes {
-		if err := askConfirmation(messages, cmd.InOrStdin()); err != nil {
+		if err := askConfirmation(messages, cmd.InOrStdin(), c.conn.Access); err != nil {
 			return err
 		}
 	}

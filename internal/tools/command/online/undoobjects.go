@@ -126,7 +126,7 @@ func (f *undoFlags) undoObjects(cmd *cobra.Command, u *undelete.Undo, a advisor)
 		if len(plan.Objects()) == 0 && plan.IsBlocked {
 			fmt.Fprintln(out, "The undo would now only protect the old volumes.")
 		}
-		if err := askConfirmation(out, cmd.InOrStdin()); err != nil {
+		if err := askConfirmation(out, cmd.InOrStdin(), a.client.conn.Access); err != nil {
 			return err
 		}
 	}

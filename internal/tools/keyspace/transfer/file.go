@@ -68,7 +68,7 @@ func (r *fileReader) readList(res *response) error {
 		if err := r.readFields(func(name string) error { return r.readField(record, name) }); err != nil {
 			return err
 		}
-		return r.addRecord(line, record, res)
+		return r.addRecord(line, record, res, false)
 	})
 }
 
@@ -106,7 +106,7 @@ func (r *fileReader) readTopObject() error {
 	if (isExport || res.isWhole) && len(record) == 0 {
 		return nil
 	}
-	return r.addRecord(line, record, &r.loose)
+	return r.addRecord(line, record, &r.loose, true)
 }
 
 // readField reads the value of a field into record.
@@ -130,7 +130,7 @@ func (r *fileReader) readField(record fields, name string) (err error) {
 }
 
 // addRecord passes the key of a record to r.fn. A record of etcd is counted in res.
-func (r *fileReader) addRecord(line int, record fields, res *response) error {
+func (r *fileReader) addRecord(line int, record fields, res *response, isBare bool) error {
 	d := record.detectDialect()
 	if res.isWhole {
 		d = ofEtcd
@@ -149,6 +149,7 @@ func (r *fileReader) addRecord(line int, record fields, res *response) error {
 		return &FileError{line, fmt.Sprintf("the key %.200q is also in line %d; remove one of them", e.Key, first)}
 	}
 	r.lines[hash] = line
+	e.isBare = isBare
 	return r.fn(e)
 }
 

@@ -3,6 +3,7 @@ package transfer
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -13,7 +14,7 @@ import (
 )
 
 // Import writes the keys of a file to a cluster: Steps finds the keys that have to change, and
-// Write changes them. An import deletes no keys. The caller must close it.
+// Write changes them. The caller must close it.
 type Import struct {
 	Client *revert.Client
 	// Prefix limits the import to the keys of the file that begin with it.
@@ -25,6 +26,9 @@ type Import struct {
 	Revision int64
 	// Overwrite also writes keys that exist with another value.
 	Overwrite bool
+	// Prune also deletes the keys without a lease that the file lacks, within NewPrefix or else
+	// Prefix.
+	Prune bool
 	// Leased and WithoutLease are as in revert.Undo. The file takes the place of its target.
 	Leased, WithoutLease bool
 	// Refuse, if not nil, returns a reason to skip a key, or "".
@@ -39,7 +43,7 @@ type Import struct {
 
 // DeniedError says that the user lacks a permission for a key of the file.
 type DeniedError struct {
-	Line    int
+	Line    int    // 0 for a key that Import.Prune would delete
 	Key     []byte // in the cluster, so with Import.NewPrefix
 	IsWrite bool   // the user may read the key
 	err     error
@@ -47,6 +51,9 @@ type DeniedError struct {
 
 // Error implements error.
 func (e *DeniedError) Error() string {
+	if e.Line == 0 {
+		return fmt.Sprintf("you may not delete the key %.200q, which the file lacks (%v)", e.Key, e.err)
+	}
 	verb := "read"
 	if e.IsWrite {
 		verb = "write"
@@ -62,10 +69,11 @@ const Exists = "it exists with another value"
 // Preview counts the keys of a file.
 type Preview struct {
 	Created, Changed, Skipped int
+	Deleted, Spared           int // keys that the file lacks, with Import.Prune; the spared ones have a lease
 	Same                      int // keys that already have their value, and no lease to remove
 	Outside                   int // keys that do not begin with Import.Prefix
 	Flagged                   int // keys of Consul whose flags are not imported
-	// Prefix is the longest prefix of all keys that are created or changed.
+	// Prefix is the longest prefix of all keys that are created, changed or deleted.
 	Prefix string
 }
 
@@ -75,6 +83,7 @@ const batchKeys, batchBytes = 1000, 4 << 20
 // Steps plans the import of a file without changing any key. It calls fn for each key of the file
 // that differs in the cluster: the key is missing there, has another value, or has a lease although
 // it has none in the file. Keys without i.Prefix are only counted. It keeps the values for Write.
+// With i.Prune, it then calls fn for each key to delete.
 //
 // A mistake in the file is a *FileError, and a key that the user may not read a *DeniedError. After
 // any error, the Preview is incomplete: it counts only the keys that were handled before the error.
@@ -83,7 +92,7 @@ func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step)
 	i.lines = keyLines{}
 
 	var batch []*mvccpb.KeyValue
-	size := 0
+	size, hasKeys := 0, false
 	flush := func() error {
 		err := i.compare(ctx, batch, fn)
 		batch, size = nil, 0
@@ -94,6 +103,11 @@ func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step)
 			i.preview.Outside++
 			return ctx.Err() // such keys cause no request that would notice the end of ctx
 		}
+		if i.Prune && e.isBare {
+			return &FileError{i.lines[hashKey(e.Key)], "the key is in no list, so a file that was cut off would " +
+				"delete keys; put all keys between [ and ], as jq -s does"}
+		}
+		hasKeys = true
 		if err := i.move(e.KeyValue); err != nil {
 			return err
 		}
@@ -110,7 +124,68 @@ func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step)
 	if err == nil {
 		err = flush()
 	}
+
+	switch {
+	case err != nil || !i.Prune:
+	case !hasKeys:
+		err = ErrNothingToKeep
+	default:
+		err = i.planDeletions(ctx, fn)
+	}
 	return i.preview, err
+}
+
+// ErrNothingToKeep refuses to prune a prefix of which the file has no key. It is probably the wrong
+// file, or the export of a misspelled prefix.
+var ErrNothingToKeep = errors.New("the file has no key with the prefix, so all keys with it would be deleted")
+
+// Target returns the prefix of the imported keys in the cluster.
+func (i *Import) Target() string {
+	if i.NewPrefix != nil {
+		return *i.NewPrefix
+	}
+	return i.Prefix
+}
+
+// findLine returns the line of the file from which a key in i.Target comes, 0 if there is none.
+func (i *Import) findLine(key []byte) int {
+	return i.lines[hashKey(slices.Concat([]byte(i.Prefix), bytes.TrimPrefix(key, []byte(i.Target()))))]
+}
+
+// missingKeys is a revert.Filter for the keys that the file of an import lacks.
+type missingKeys struct{ *Import }
+
+func (m missingKeys) Matches(key []byte) bool { return m.findLine(key) == 0 }
+
+// planDeletions adds a step for each key that the file lacks. These steps follow the writes, so an
+// interrupted import has not removed a renamed key before it has created the new one.
+func (i *Import) planDeletions(ctx context.Context, fn func(revert.Step) error) error {
+	keys := revert.WithPrefix(i.Target())
+	keys.Filter = missingKeys{i}
+	return i.Client.ReadAll(ctx, keys, i.Revision, func(kv *mvccpb.KeyValue) error {
+		if kv.Lease != 0 {
+			i.preview.Spared++
+			return nil
+		}
+		return i.addStep(ctx, i.newStep(revert.Change{Before: kv}), fn)
+	})
+}
+
+// newStep returns the step of a change, which is skipped if i.Refuse says so.
+func (i *Import) newStep(c revert.Change) revert.Step {
+	step := revert.Step{Change: c}
+	if i.Refuse != nil {
+		step.Skipped = i.Refuse(c)
+	}
+	return step
+}
+
+// addStep adds a step to the plan, counts it, and calls fn with it.
+func (i *Import) addStep(ctx context.Context, step revert.Step, fn func(revert.Step) error) error {
+	return i.plan.Add(ctx, step, func(s revert.Step) error {
+		i.preview.count(s)
+		return fn(s)
+	})
 }
 
 // move gives a key of the file the name that it gets in the cluster.
@@ -134,11 +209,7 @@ func (i *Import) explainDenial(ctx context.Context, err error, isWrite bool) err
 	if key == nil {
 		return err
 	}
-	inFile := key
-	if i.NewPrefix != nil {
-		inFile = slices.Concat([]byte(i.Prefix), bytes.TrimPrefix(key, []byte(*i.NewPrefix)))
-	}
-	return &DeniedError{Line: i.lines[hashKey(inFile)], Key: key, IsWrite: isWrite, err: err}
+	return &DeniedError{Line: i.findLine(key), Key: key, IsWrite: isWrite, err: err}
 }
 
 // compare compares some keys of the file with the cluster at i.Revision. For each key that differs,
@@ -168,23 +239,20 @@ func (i *Import) compare(ctx context.Context, batch []*mvccpb.KeyValue, fn func(
 			i.preview.Same++
 			return nil
 		}
-		step := revert.Step{Change: c}
-		if i.Refuse != nil {
-			step.Skipped = i.Refuse(c)
-		}
+		step := i.newStep(c)
 		hasOtherValue := c.Before != nil && !hasSameValue
 		if step.Skipped == "" && hasOtherValue && !i.Overwrite {
 			step.Skipped = Exists
 		}
-		return i.plan.Add(ctx, step, func(s revert.Step) error {
-			i.preview.count(s)
-			return fn(s)
-		})
+		return i.addStep(ctx, step, fn)
 	})
 }
 
-// count counts the key of a step as skipped, created or changed. Unless the key is skipped, count
-// also updates p.Prefix, the common prefix of the keys that will be written.
+// Steps returns the number of keys that the import writes or deletes.
+func (p *Preview) Steps() int { return p.Created + p.Changed + p.Deleted }
+
+// count counts the key of a step by its kind. Unless the key is skipped, count also
+// updates p.Prefix, the common prefix of the keys that will be written.
 func (p *Preview) count(s revert.Step) {
 	switch {
 	case s.Skipped != "":
@@ -192,13 +260,15 @@ func (p *Preview) count(s revert.Step) {
 		return
 	case s.Before == nil:
 		p.Created++
+	case s.After == nil:
+		p.Deleted++
 	default:
 		p.Changed++
 	}
 
 	// The prefix begins as the first key, and shrinks to the part that each further key shares.
 	key := s.Key()
-	if isFirstKey := p.Created+p.Changed == 1; isFirstKey {
+	if isFirstKey := p.Steps() == 1; isFirstKey {
 		p.Prefix = string(key)
 	}
 	common := 0

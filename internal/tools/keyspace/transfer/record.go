@@ -62,6 +62,7 @@ func (f fields) detectDialect() dialect {
 type entry struct {
 	*mvccpb.KeyValue
 	hasFlags bool // Consul has stored a number with the key, for which etcd's API has no place
+	isBare   bool // the record is in no list, so a file that is cut after it looks complete
 }
 
 // parse returns the key of a record. If the record is invalid, reason says why.

@@ -39,6 +39,13 @@ const blanks = " \t"
 // assignment matches a line up to its value. The groups are "export", the name and "=".
 var assignment = regexp.MustCompile(`^[ \t]*(export[ \t]+)?([A-Za-z_][\w.-]*)[ \t]*(=|$)`)
 
+// ParseVariables returns the variables of an environment file, whose values have systemd's syntax.
+func ParseVariables(text string) (map[string]string, error) {
+	all := variables{}
+	_, err := all.addFile(text, nil) // the notes are about the settings of members
+	return all, err
+}
+
 // addFile adds the variables of an environment file. Values have systemd's syntax. As in Docker, a
 // name without "=" takes its value from inherited. The notes name the lines that the two programs
 // read differently.

@@ -1,0 +1,62 @@
+package command
+
+import (
+	"io/fs"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/spf13/pflag"
+	"github.com/stretchr/testify/require"
+)
+
+func TestUseContext(t *testing.T) {
+	t.Parallel()
+	home := t.TempDir()
+	dir := filepath.Join(home, ".config/dolmen/contexts")
+	require.NoError(t, os.MkdirAll(dir, 0o700))
+	write := func(name string, mode fs.FileMode, text string) {
+		path := filepath.Join(dir, name+".env")
+		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
+		require.NoError(t, os.Chmod(path, mode))
+	}
+	use := func(variable string, args ...string) ([]string, error) {
+		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
+		AddContextFlag(flags)
+		require.NoError(t, flags.Parse(args))
+		p := &Process{Environ: []string{"HOME=" + home, "ETCDCTL_WRITE_OUT=json", "DOLMEN_CONTEXT=" + variable,
+			"ETCDCTL_ENDPOINTS=other", "ETCDCTL_USER=root:x", "ETCD_CLUSTER_KEY=k", "ETCDCTL_DISCOVERY_SRV=d"}}
+		err := p.UseContext(flags)
+		return p.Environ, err
+	}
+	const endpoints = "ETCDCTL_ENDPOINTS=a:1\n"
+
+	t.Run("it replaces the exported variables", func(t *testing.T) {
+		write("prod", 0o644, "# production\nexport "+endpoints+"ETCDCTL_CACERT=ca.crt\nETCDCTL_KEY='~/a b'\n")
+		want := []string{"HOME=" + home, "ETCDCTL_WRITE_OUT=json", "DOLMEN_CONTEXT=prod", "ETCDCTL_ENDPOINTS=a:1",
+			"ETCDCTL_CACERT=" + dir + "/ca.crt", "ETCDCTL_KEY=" + home + "/a b"}
+
+		got, err := use("prod")
+		require.NoError(t, err)
+		require.ElementsMatch(t, want, got)
+
+		got, err = use("staging", "--context=prod")
+		require.NoError(t, err)
+		require.ElementsMatch(t, want, got)
+	})
+
+	t.Run("a slip selects no cluster", func(t *testing.T) {
+		write("open", 0o640, endpoints+"ETCDCTL_USER=a:secret")
+		write("writable", 0o606, endpoints)
+		write("typo", 0o600, endpoints+"ETCDCTL_CACRET=x")
+		write("empty", 0o600, "")
+
+		for name, want := range map[string]string{
+			"open": "can read", "writable": "can change", "typo": "CACRET is unknown", "empty": "ENDPOINTS is missing",
+			"prdo": "your contexts: empty, open, ", "": "give a name", "../contexts/typo": "give a name",
+		} {
+			_, err := use("", "--context="+name)
+			require.ErrorContains(t, err, want, name)
+		}
+	})
+}
