@@ -66,7 +66,7 @@ func TestDisasterDuringDrill(t *testing.T) {
 	terminal.SendKeys("Discard\ny\n")
 	output := terminal.WaitFor("Point the clients")
 	require.NoError(t, cmd.Wait(), output)
-	require.Contains(t, output, "With which data shall it take over?")
+	require.Contains(t, output, "With which data shall the cluster at ")
 
 	w.b.awaitRole(sitestate.Primary)
 	for _, m := range w.b.members {
