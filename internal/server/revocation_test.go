@@ -448,3 +448,20 @@ func (f *fleet) isolateBy(isolated int) *cable {
 	}
 	return link
 }
+
+// TestSamePasswordKeepsWatch: installers set each password at each run.
+func TestSamePasswordKeepsWatch(t *testing.T) {
+	slowtest.Skip(t)
+	forBothTokens(t, func(t *testing.T, r *revoking) {
+		withToken := metadata.AppendToOutgoingContext(r.ctx, rpctypes.TokenFieldNameGRPC, r.logIn("alice"))
+		next := r.watch(withToken, r.dial(r.ca.Issue("", nil)), "a/k")
+
+		r.must(r.root.UserChangePassword(r.ctx, "alice", "secret"))
+		r.must(r.root.Put(r.ctx, "a/k", "1"))
+		require.NoError(t, next())
+
+		r.must(r.root.UserChangePassword(r.ctx, "alice", "other"))
+		r.must(r.root.Put(r.ctx, "a/k", "2"))
+		require.Equal(t, codes.Unavailable, status.Code(next()))
+	})
+}

@@ -35,10 +35,7 @@ type expectedFailure struct {
 
 // expectedFailures is the one list of known faults. The change that mends a fault deletes its
 // entry. An entry that no longer occurs does no harm, but would hide the fault's return.
-var expectedFailures = []expectedFailure{
-	// Load and clients.
-	{endedAccess, `same-password`, `its watch has ended`, "setting the same password ends the user's watches"},
-}
+var expectedFailures = []expectedFailure{}
 
 // reportFailed fails the test for a failed check, unless the failure is expected.
 func reportFailed(t *testing.T, check string, at step, text string) (isExpected bool) {

@@ -52,10 +52,11 @@ func isWrongPassword(err error) bool {
 
 // hashPassword returns the hash of a new password, in base64 for the raft log. With
 // --strict-security, it refuses an empty password.
+// stored is the user's present hash, or nil; see auth.Passwords.Rehash.
 //
 // Hashing takes much CPU time, so hashPassword checks beforehand that the client is an
 // administrator. As in etcd, a password that is too long is refused even before that check.
-func (s *Services) hashPassword(ctx context.Context, password string) (string, error) {
+func (s *Services) hashPassword(ctx context.Context, stored []byte, password string) (string, error) {
 	if err := auth.ValidatePasswordLength(password); err != nil {
 		return "", err
 	}
@@ -66,7 +67,7 @@ func (s *Services) hashPassword(ctx context.Context, password string) (string, e
 		return "", errEmptyPassword
 	}
 
-	hash, err := s.credentials.Passwords.Hash(ctx, s.passwordClient(ctx), password)
+	hash, err := s.credentials.Passwords.Rehash(ctx, s.passwordClient(ctx), stored, password)
 	if err != nil {
 		return "", err
 	}

@@ -198,6 +198,23 @@ func (p *Passwords) Hash(ctx context.Context, c Client, password string) ([]byte
 	return hash, err
 }
 
+// Rehash is Hash for a user whose password has the hash stored. It returns stored if the password
+// matches it, because a new hash ends the user's streams. A hash with another cost is replaced
+// without a comparison, which could take hours.
+func (p *Passwords) Rehash(ctx context.Context, c Client, stored []byte, password string) ([]byte, error) {
+	if cost, err := bcrypt.Cost(stored); err == nil && cost == p.cost {
+		queue, name := p.chooseQueue(c, "", fingerprint{})
+		id := checkID{fingerprint: p.fingerprint(stored, password), queue: queue}
+		switch err := p.compare(ctx, id, name, countPlaces("", password), stored, password); {
+		case err == nil:
+			return stored, nil
+		case !errors.Is(err, ErrInvalidCredentials):
+			return nil, err
+		}
+	}
+	return p.Hash(ctx, c, password)
+}
+
 // Prefixes of the names in the queue of known clients. Clients with the same name share their
 // turns. A client with a user's token has a different name than a client that logs in as this user.
 // So guesses at the password do not use up the turns of clients with a token.
