@@ -362,6 +362,9 @@ const maxCompactionHashes = 10
 // afterwards have it. A second call for the same compaction has no effect. Only the applier may
 // call it.
 func (s *State) AddCompactionHash(h mvcc.Hash) {
+	if h.Revision <= 0 { // HashKV takes this revision for the current one
+		return
+	}
 	if n := len(s.compactionHashes); n > 0 && s.compactionHashes[n-1].Revision >= h.Revision {
 		return
 	}

@@ -310,3 +310,16 @@ func TestDropOldRoots(t *testing.T) {
 	require.Equal(t, 1, roots)
 	require.Zero(t, bytes)
 }
+
+// TestHashAfterCompactionAtZero: the checksum without a revision still follows the writes.
+func TestHashAfterCompactionAtZero(t *testing.T) {
+	s := open(t, openEngine(t))
+	s.AddCompactionHash(mvcc.Hash{Sum: 1, Compacted: -1})
+	mustApply(t, s, `put:{key:"a"}`)
+
+	v := s.AcquireView()
+	defer v.Release()
+	h, err := v.HashKV(t.Context(), 0)
+	require.NoError(t, err)
+	require.Equal(t, v.KV.CurrentRevision(), h.Revision)
+}

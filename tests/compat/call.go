@@ -5,11 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
 // responseFor returns the full gRPC method of a unary request and an empty message for its answer.
@@ -60,6 +63,34 @@ func omitKeysOnlyLeases(req, resp proto.Message) {
 			}
 		}
 	}
+}
+
+// adaptRequest returns the request to send. etcd is asked for the ascending order wherever a range
+// has a sort target but no order. Version 3.7 would apply the limit before it sorts, by mistake
+// (etcd-io/etcd#22615).
+func (t *target) adaptRequest(req proto.Message) proto.Message {
+	if t.server.Kind != harness.Etcd {
+		return req
+	}
+
+	var complete func(m proto.Message)
+	complete = func(m proto.Message) {
+		switch r := m.(type) {
+		case *pb.RangeRequest:
+			if r.GetSortTarget() != pb.RangeRequest_KEY && r.GetSortOrder() == pb.RangeRequest_NONE {
+				r.SortOrder = pb.RangeRequest_ASCEND
+			}
+		case *pb.TxnRequest:
+			for _, op := range slices.Concat(r.GetSuccess(), r.GetFailure()) {
+				complete(op.GetRequestRange())
+				complete(op.GetRequestTxn())
+			}
+		}
+	}
+
+	req = proto.Clone(req)
+	complete(req)
+	return req
 }
 
 // callOnce makes a call of any kind and returns the first response. For a streamed range it returns

@@ -59,7 +59,14 @@ func TestCompactionHashes(t *testing.T) {
 					rng := rand.New(rand.NewPCG(seed, 1))
 					r.Do(&pb.LeaseGrantRequest{ID: 7, TTL: 10000})
 					if rng.IntN(2) == 0 {
-						r.DoAll(compactPhysically(0), hashKV(0))
+						r.Do(compactPhysically(0))
+					}
+					// After a compaction at revision 0, etcd takes a request without a revision for
+					// that one.
+					hash := func(revision int64) {
+						if revision != 0 {
+							r.Do(hashKV(revision))
+						}
 					}
 					compacted := int64(0)
 					for range 13 {
@@ -68,12 +75,14 @@ func TestCompactionHashes(t *testing.T) {
 						if rng.IntN(4) == 0 {
 							at = current
 						}
-						r.DoAll(compactPhysically(at), hashKV(0), hashKV(at), hashKV(compacted), hashKV(at-1),
-							hashKV((at+current)/2))
+						r.DoAll(compactPhysically(at), hashKV(current))
+						for _, revision := range []int64{at, compacted, at - 1, (at + current) / 2} {
+							hash(revision)
+						}
 						compacted = max(compacted, at)
 					}
 					for revision := range compacted + 2 {
-						r.Do(hashKV(revision))
+						hash(revision)
 					}
 					r.restart(true)
 					// a cluster takes longer to end, and etcd may have written by then that the

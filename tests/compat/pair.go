@@ -347,7 +347,7 @@ func (s *side) call(step Step, tokens map[string]string) (proto.Message, error) 
 		}
 		return stream.Recv()
 	}
-	return invoke(ctx, s.conn, step.Req)
+	return invoke(ctx, s.conn, s.adaptRequest(step.Req))
 }
 
 // callAsRoot sends a request that is not part of the sequence, as root if authentication is on.

@@ -140,7 +140,7 @@ func (r *Recorder) Do(req proto.Message) proto.Message {
 func (r *Recorder) DoContext(ctx context.Context, req proto.Message) proto.Message {
 	path, _ := responseFor(req)
 	r.notef("> %s %s", path[strings.LastIndex(path, "/")+1:], r.text.render(req))
-	resp, err := invoke(ctx, r.conn, req)
+	resp, err := invoke(ctx, r.conn, r.adaptRequest(req))
 	if err != nil {
 		r.notef("! %s", renderError(err))
 		return nil

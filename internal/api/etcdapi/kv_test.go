@@ -280,6 +280,7 @@ func TestRangeStreamSorts(t *testing.T) {
 	require.Equal(t, []string{"k03", "k02", "k01", "k00"}, keys(`key:"k" range_end:"k04" sort_target:VALUE`))
 	require.Equal(t, []string{"k03", "k02", "k01", "k00"},
 		keys(`key:"k" range_end:"k04" sort_target:VALUE keys_only:true`))
+	require.Equal(t, []string{"k29", "k28"}, keys(`key:"k" range_end:"l" limit:2 sort_target:VALUE`))
 	require.Len(t, keys(`key:"k" range_end:"k10" sort_target:VALUE`), firstChunkKeys)
 	require.Equal(t, keys(`key:"k" range_end:"l"`), keys(`key:"k" range_end:"l" sort_target:VALUE`))
 	require.Equal(t, keys(`key:"k" range_end:"l" limit:20`), keys(`key:"k" range_end:"l" limit:20 sort_target:VALUE`))
