@@ -53,16 +53,52 @@ func (l lastCalls) addAll(statements []*syntax.Stmt, isLast bool) {
 	}
 }
 
+// findSubstitutedCalls returns the positions of the calls whose output becomes a word, as in
+// $(...).
+func findSubstitutedCalls(script *syntax.File) map[syntax.Pos]bool {
+	found := map[syntax.Pos]bool{}
+	for outer := range syntax.Preorder(script) {
+		switch outer.(type) {
+		case *syntax.CmdSubst, *syntax.ProcSubst:
+			for node := range syntax.Preorder(outer) {
+				if c, ok := node.(*syntax.CallExpr); ok && len(c.Args) > 0 {
+					found[c.Args[0].Pos()] = true
+				}
+			}
+		}
+	}
+	return found
+}
+
+// programCalls runs the programs of a script.
+type programCalls struct {
+	last        lastCalls
+	substituted map[syntax.Pos]bool
+
+	// abort ends the script. After a missing program in $(...), it would go on with an empty word,
+	// which may be a password or an endpoint.
+	abort context.CancelCauseFunc
+}
+
 // handle returns the handler that runs programs.
-func (l lastCalls) handle(runChild interp.ExecHandlerFunc) interp.ExecHandlerFunc {
+func (p programCalls) handle(runChild interp.ExecHandlerFunc) interp.ExecHandlerFunc {
 	return func(ctx context.Context, args []string) error {
 		call := interp.HandlerCtx(ctx)
 		path, err := interp.LookPathDir(call.Dir, call.Env, args[0])
+		if err != nil {
+			err = fmt.Errorf("%w; this image has only dolmen, etcd, etcdctl and etcdutl", err)
+		}
+
 		switch {
-		case err != nil:
-			fmt.Fprintf(call.Stderr, "%s: %v; this image has only dolmen, etcd, etcdctl and etcdutl\n", Name, err)
+		case ctx.Err() != nil:
 			return interp.ExitStatus(statusCannotRun)
-		case l[call.Pos]:
+		case err != nil && p.substituted[call.Pos]:
+			p.abort(err)
+			return interp.ExitStatus(statusCannotRun)
+		case err != nil:
+			fmt.Fprintf(call.Stderr, "%s: %v\n", Name, err)
+			return interp.ExitStatus(statusCannotRun)
+		case p.last[call.Pos]:
 			return fmt.Errorf("run %s: %w", path, replaceProcess(call, path, args))
 		}
 		return runChild(ctx, args)

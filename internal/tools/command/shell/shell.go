@@ -3,6 +3,7 @@
 package shell
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -36,24 +37,29 @@ const usage = `this image has no real shell; its sh runs only commands without p
 // Run runs the command in the arguments of p, and returns the exit status.
 func Run(p *command.Process) int {
 	// The parser's errors are not shown, because they quote the command, which may have a password.
+	// The interpreter knows "export" and "readonly" only as the keywords of Bash.
 	text, ok := findText(p.Args)
-	script, err := syntax.NewParser(syntax.Variant(syntax.LangPOSIX)).Parse(strings.NewReader(text), "")
+	script, err := syntax.NewParser(syntax.Variant(syntax.LangBash)).Parse(strings.NewReader(text), "")
 	if !ok || err != nil || hasPipe(script) {
 		fmt.Fprintf(p.Stderr, "%s: %s\n", Name, usage)
 		return statusRefused
 	}
 
+	ctx, abort := context.WithCancelCause(context.Background())
+	defer abort(nil)
+	calls := programCalls{last: findLastCalls(script), substituted: findSubstitutedCalls(script), abort: abort}
 	options := []interp.RunnerOption{
 		interp.Env(expand.ListEnviron(p.Environ...)), interp.StdIO(os.Stdin, p.Stdout, p.Stderr),
-		interp.ExecHandlers(findLastCalls(script).handle),
+		interp.ExecHandlers(calls.handle),
 	}
 	if strings.Contains(strings.Join(p.Args[:len(p.Args)-1], ""), "e") {
 		options = append(options, interp.Params("-e"))
 	}
 	runner, err := interp.New(options...)
 	if err == nil {
-		err = runner.Run(context.Background(), script)
+		err = runner.Run(ctx, script)
 	}
+	err = cmp.Or(context.Cause(ctx), err)
 
 	if status, isStatus := errors.AsType[interp.ExitStatus](err); isStatus || err == nil {
 		return int(status)
@@ -76,7 +82,7 @@ func findText(args []string) (text string, ok bool) {
 // hasPipe reports whether a script has a pipe. The image has no program that could read from one.
 func hasPipe(script *syntax.File) bool {
 	for node := range syntax.Preorder(script) {
-		if c, ok := node.(*syntax.BinaryCmd); ok && c.Op == syntax.Pipe {
+		if c, ok := node.(*syntax.BinaryCmd); ok && (c.Op == syntax.Pipe || c.Op == syntax.PipeAll) {
 			return true
 		}
 	}

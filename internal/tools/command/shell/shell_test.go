@@ -71,6 +71,9 @@ func TestLikeARealShell(t *testing.T) {
 		`no-such-program || false`,
 		`exit 300 || exit 4`,
 		`exit`,
+		`export A=$SPACED B; B=b; printenv A B`,
+		`A=a; export A && readonly B=b && printenv A; exit 3`,
+		`export A="$(printenv WORD)"; printenv A`,
 		`exec sh -c 'exit 7' || exit 1`,
 		`exec no-such-program || exit 1`,
 		`A=b exec printenv A`,
@@ -97,7 +100,7 @@ func TestRefusals(t *testing.T) {
 	refused := [][]string{
 		nil, {"script.sh"}, {"-c"}, {"-x", "true"}, {"-e", "true"}, {"-c", "-e"}, {"-c", "true", "name"},
 	}
-	for _, rest := range []string{"| grep a", "||", "||| b", "'b", `"b`, "(b)"} {
+	for _, rest := range []string{"| grep a", "|& grep a", "||", "||| b", "'b", `"b`, "(b)"} {
 		refused = append(refused, []string{"-c", "no-such-program secret " + rest})
 	}
 
@@ -148,5 +151,20 @@ func TestFailingPrograms(t *testing.T) {
 		status := Run(&command.Process{Args: []string{"-ec", text}, Environ: environ, Stderr: &out})
 		require.Equal(t, statusCannotRun, status, text)
 		require.Contains(t, out.String(), want)
+	}
+}
+
+// TestMissingProgramInSubstitution: the script must not go on with an empty password.
+func TestMissingProgramInSubstitution(t *testing.T) {
+	for _, text := range []string{
+		`export PASSWORD=$(no-such-program /run/secret); echo went on`,
+		`echo "went on as root:$(no-such-program 2>/dev/null)"`,
+		"A=`no-such-program` /bin/echo went on || echo went on",
+	} {
+		var out strings.Builder
+		status := Run(&command.Process{Args: []string{"-c", text}, Stdout: &out, Stderr: &out})
+		require.Equal(t, statusCannotRun, status, text)
+		require.Contains(t, out.String(), "this image has only", text)
+		require.NotContains(t, out.String(), "went on")
 	}
 }
