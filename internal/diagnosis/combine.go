@@ -67,6 +67,7 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 		m.settings = c.settingsOf(m)
 		m.describe(c, highestCommit, now)
 	}
+	c.foldSilentAddresses()
 	for _, m := range c.Members {
 		// A member that is being replaced shares its name with its successor on purpose.
 		m.hasNamesake = m.Listed != nil && !c.isReplacing() && slices.ContainsFunc(c.Members, func(o *Member) bool {
@@ -81,6 +82,30 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 	}
 	c.wanted = c.findWantedSettings()
 	return c
+}
+
+// foldSilentAddresses keeps a member that is down from counting twice while the list of members is
+// hidden: once by its ID, and once by an endpoint that does not answer. Which address belongs to
+// which member is unknown. If there are more such addresses than members, they stay on their own.
+func (c *Cluster) foldSilentAddresses() {
+	isSilent := func(m *Member) bool { return m.Listed == nil && !m.runs() && !m.hasTLSMismatch() && m.Repair == nil }
+	var down []*Member
+	var addresses []string
+	for _, m := range c.Members {
+		if isSilent(m) {
+			addresses = append(addresses, m.Address)
+		} else if m.Listed != nil && m.Address == "" && !m.runs() {
+			down = append(down, m)
+		}
+	}
+	if !c.isListHidden || len(addresses) == 0 || len(addresses) > len(down) {
+		return
+	}
+
+	c.Members = slices.DeleteFunc(c.Members, isSilent)
+	for _, m := range down {
+		m.Error += ", and no member answers at " + strings.Join(addresses, " or ")
+	}
 }
 
 // complete fills in the fields that follow from its status page, its metrics or its list.

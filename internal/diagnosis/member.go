@@ -72,7 +72,21 @@ const (
 	NeedsTLS         = "it may need TLS: write https:// and give --cacert, or give --cluster-key"
 	LacksTLS         = "it has no TLS: give it its --cluster-key or certificates, or write http:// if it never had any"
 	NeedsCertificate = "it requires a client certificate: give --cert and --key"
+
+	// A member sends the same alert for most faults of a certificate.
+	ExpiredCertificate = "it refuses this command's certificate, which has expired or is not valid yet"
+	RefusedCertificate = "it refuses this command's certificate, which may be revoked or from another authority"
 )
+
+// RefusedHandshake begins the reason in an Answer for any other TLS alert.
+const RefusedHandshake = "it refuses the handshake: "
+
+// hasTLSMismatch reports whether a server listens at the address, but TLS has failed.
+func (a *Answer) hasTLSMismatch() bool {
+	return strings.HasPrefix(a.Error, RefusedHandshake) || slices.Contains([]string{
+		UnknownAuthority, OtherClusterKey, NeedsTLS, LacksTLS, NeedsCertificate, ExpiredCertificate, RefusedCertificate,
+	}, a.Error)
+}
 
 // Site returns the member's view of the sites, nil if it has told none.
 func (a *Answer) Site() *protocol.SitePage {

@@ -81,6 +81,7 @@ func memberMishaps() []change {
 			m.scene.strangers = append(m.scene.strangers, Answer{Address: "x", Error: "refused", IsEndpoint: true},
 				Answer{Address: "y", Error: NeedsTLS, IsEndpoint: true})
 		}},
+		{"refused certificate", func(m *actor) { m.all(func(o *actor) { o.Error = RefusedCertificate }) }},
 		{"other cluster", func(m *actor) { stranger(m, "https://z") }},
 		{"displaced", func(m *actor) { m.stop(); stranger(m, m.Address) }},
 		{"other displaced", func(m *actor) {

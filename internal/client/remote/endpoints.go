@@ -177,6 +177,8 @@ func (a *Access) explainEndpoints(ctx context.Context) (causes []string, isAnswe
 			case m.Address != url:
 			case m.Site().AwaitsFirstCopy():
 				return "it is a new standby that still waits for its first copy: see dolmen status"
+			case m.Error == "" && m.ReadError != "" && m.Metrics.Value("etcd_server_has_leader") == 0:
+				return "it runs, but serves no clients until a majority of the members runs: see dolmen status"
 			default:
 				return m.Error
 			}

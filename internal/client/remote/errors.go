@@ -4,6 +4,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"io"
+	"net"
 	"net/http"
 	neturl "net/url"
 	"os"
@@ -49,6 +50,7 @@ func explainReadError(err error) string {
 func explainSilence(err error) string {
 	var request *neturl.Error
 	var call *os.SyscallError
+	var network *net.OpError
 	var authority x509.UnknownAuthorityError
 	switch {
 	case !errors.As(err, &request):
@@ -63,13 +65,25 @@ func explainSilence(err error) string {
 		return diagnosis.OtherClusterKey
 	case errors.As(err, &authority):
 		return diagnosis.UnknownAuthority
-	case strings.HasSuffix(err.Error(), "tls: certificate required"):
-		// crypto/tls does not export the type of a received alert
-		return diagnosis.NeedsCertificate
+	case errors.As(err, &network) && network.Op == "remote error":
+		return explainAlert(network.Err.Error())
 	case strings.Contains(err.Error(), "malformed HTTP"): // the error quotes the bytes of HTTP/2
 		return "it serves no HTTP pages"
 	case errors.As(err, &call):
 		return call.Err.Error()
 	}
 	return request.Err.Error()
+}
+
+// explainAlert describes a TLS alert that a server has sent. crypto/tls exports only its text.
+func explainAlert(alert string) string {
+	switch {
+	case alert == "tls: certificate required":
+		return diagnosis.NeedsCertificate
+	case alert == "tls: expired certificate":
+		return diagnosis.ExpiredCertificate
+	case strings.Contains(alert, "certificate"):
+		return diagnosis.RefusedCertificate
+	}
+	return diagnosis.RefusedHandshake + alert
 }

@@ -57,6 +57,12 @@ func TestExplainSilence(t *testing.T) {
 			"https", &net.OpError{Op: "remote error", Err: tls.AlertError(116)},
 			"it requires a client certificate: give --cert and --key",
 		},
+		{"https", &net.OpError{Op: "remote error", Err: tls.AlertError(45)}, diagnosis.ExpiredCertificate},
+		{"https", &net.OpError{Op: "remote error", Err: tls.AlertError(42)}, diagnosis.RefusedCertificate},
+		{
+			"https", &net.OpError{Op: "remote error", Err: tls.AlertError(70)},
+			"it refuses the handshake: tls: protocol version not supported",
+		},
 		{"http", errors.New("malformed HTTP response"), "it serves no HTTP pages"},
 		{"http", os.NewSyscallError("connect", syscall.ECONNREFUSED), "connection refused"},
 	} {
