@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"sync/atomic"
+	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/client/lockqueue"
 )
 
@@ -22,7 +24,8 @@ type Election struct {
 func NewElection(s *Session, name string) *Election { return &Election{session: s, prefix: name + "/"} }
 
 // Term is the time during which one candidate is the leader. Its Token is the fencing token, and
-// its Context ends with the term.
+// its Context ends with the term. That includes the deletion of its key by another client or with
+// the lease, for which the cause is ErrNotHeld.
 type Term struct {
 	*Hold
 
@@ -40,7 +43,22 @@ func (e *Election) Campaign(ctx context.Context, value string) (*Term, error) {
 	}
 	t := &Term{Hold: h}
 	t.modRevision.Store(h.Token())
+	go t.endWithKey()
 	return t, nil
+}
+
+// watchPause is the pause after the members have refused to watch the leader's key.
+const watchPause = time.Second
+
+// endWithKey ends the term when its key is deleted, because the next candidate is elected then. It
+// returns when the term has ended for any reason.
+func (t *Term) endWithKey() {
+	for lockqueue.AwaitDeletes(t.ctx, t.ticket.session.client, t.Key(), t.Token()-1, t.Token()) != nil {
+		if !deadline.Sleep(t.ctx, watchPause) {
+			return
+		}
+	}
+	t.cancel(ErrNotHeld)
 }
 
 // Proclaim replaces the leader's value. The error is ErrNotHeld if the term is over. After any

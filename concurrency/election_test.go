@@ -212,3 +212,19 @@ func (g *gated) Watch(ctx context.Context, key string, opts ...clientv3.OpOption
 	<-g.open
 	return g.Watcher.Watch(ctx, key, opts...)
 }
+
+// TestTermEndsWithItsKey: the next candidate leads then, so the old leader has to stop.
+func TestTermEndsWithItsKey(t *testing.T) {
+	t.Parallel()
+	ctx, s := testContext(t), ownSession(t, ttl)
+	term, err := concurrency.NewElection(s, t.Name()).Campaign(ctx, "a")
+	require.NoError(t, err)
+	require.NoError(t, term.Proclaim(ctx, "b"))
+	require.NoError(t, term.Context().Err())
+
+	_, err = s.Client().Delete(ctx, term.Key())
+	require.NoError(t, err)
+	receive(t, term.Context().Done())
+	require.ErrorIs(t, context.Cause(term.Context()), concurrency.ErrNotHeld)
+	require.NoError(t, s.Context().Err())
+}

@@ -33,8 +33,8 @@ func (h *Hold) Token() int64 { return h.ticket.Revision }
 func (h *Hold) Key() string { return h.ticket.Key }
 
 // Context returns a context that ends with the hold. Its context.Cause is ErrReleased,
-// ErrSessionLost or ErrSessionClosed. The context does not end if another client deletes the key.
-// Guard and Release detect that.
+// ErrSessionLost or ErrSessionClosed. Except for a Term, the context does not end if another client
+// deletes the key. Guard and Release detect that.
 func (h *Hold) Context() context.Context { return h.ctx }
 
 // Guard returns a condition for a transaction that must be committed only while the hold lasts.
