@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
@@ -229,6 +230,9 @@ type AccessConfig struct {
 type AccessControl struct {
 	*Mux
 	cfg Config
+
+	// logOrigin logs only the first refused origin, because any web page can cause more.
+	logOrigin sync.Once
 }
 
 // newAccessControl returns an AccessControl in front of next.
@@ -237,7 +241,7 @@ func newAccessControl(cfg Config, next *Mux) *AccessControl {
 	for i := range cfg.CORS {
 		cfg.CORS[i] = canonicalOrigin(cfg.CORS[i])
 	}
-	return &AccessControl{next, cfg}
+	return &AccessControl{Mux: next, cfg: cfg}
 }
 
 // listAllows reports whether a list contains the value or allows all values.
@@ -270,6 +274,12 @@ func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 
 	if err := a.admitOrigin(w, r); err != nil {
+		a.logOrigin.Do(func() { // WebSocket libraries do not show the body of the response
+			a.cfg.Logger.Warn("refused a request for its origin; if the client is yours, add the origin to --cors, or "+
+				"let your proxy pass the Host header on. Further such requests are not logged",
+				zap.String("origin", fmt.Sprintf("%.200s", r.Header.Get("Origin"))),
+				zap.String("host", fmt.Sprintf("%.200s", r.Host)), zap.String("remote-addr", r.RemoteAddr))
+		})
 		http.Error(w, err.Error(), http.StatusForbidden)
 		return
 	}

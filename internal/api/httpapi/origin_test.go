@@ -7,11 +7,13 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"go.uber.org/zap"
+	"go.uber.org/zap/zaptest/observer"
 )
 
 // TestUnknownHostOfAPage: without TLS, a page's own host must be one that no stranger can control.
 func TestUnknownHostOfAPage(t *testing.T) {
-	a := newAccessControl(Config{AccessConfig: AccessConfig{
+	a := newAccessControl(Config{Logger: zap.NewNop(), AccessConfig: AccessConfig{
 		CORS: []string{"http://allowed.example"}, OwnHosts: []string{"Own.example"},
 	}}, nil)
 	admit := func(origin string, secure *tls.ConnectionState) error {
@@ -32,4 +34,18 @@ func TestUnknownHostOfAPage(t *testing.T) {
 	} {
 		require.NoError(t, admit("http://"+host, nil), host)
 	}
+}
+
+// TestFirstRefusedOriginIsLogged: behind a proxy that changes Host, a client sees only the status.
+func TestFirstRefusedOriginIsLogged(t *testing.T) {
+	core, logs := observer.New(zap.WarnLevel)
+	a := newAccessControl(Config{Logger: zap.New(core)}, nil)
+	for range 2 {
+		r := httptest.NewRequest(http.MethodGet, "http://upstream/v3/watch", nil)
+		r.Header.Set("Origin", "http://proxy:8080")
+		a.ServeHTTP(httptest.NewRecorder(), r)
+	}
+
+	require.Equal(t, 1, logs.Len())
+	require.Subset(t, logs.All()[0].ContextMap(), map[string]any{"origin": "http://proxy:8080", "host": "upstream"})
 }

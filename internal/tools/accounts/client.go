@@ -11,6 +11,8 @@ import (
 	"go.etcd.io/etcd/api/v3/authpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
+	grpcstatus "google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
@@ -31,6 +33,10 @@ const (
 var (
 	// ErrChanged says that another client has changed users or roles meanwhile.
 	ErrChanged = errors.New("another client has changed users or roles meanwhile; run the command again")
+
+	// ErrOldEtcd says that the cluster does not tell the revision of its users and roles. Without
+	// it, a change by another client would go unnoticed.
+	ErrOldEtcd = errors.New("this command needs Dolmen, or etcd 3.5 or later; upgrade the cluster first")
 
 	// ErrNoPasswordUser says that a user was added without a password. The cluster would accept a
 	// new password for it, and ignore it.
@@ -116,7 +122,10 @@ func (c *Client) readOnce(ctx context.Context) (*Cluster, error) {
 		func(ctx context.Context, a clientv3.Auth) (err error) { users, err = a.UserList(ctx); return err },
 		func(ctx context.Context, a clientv3.Auth) (err error) { roles, err = a.RoleList(ctx); return err },
 	} {
-		if err := c.call(ctx, send); err != nil {
+		switch err := c.call(ctx, send); {
+		case grpcstatus.Code(err) == codes.Unimplemented:
+			return nil, ErrOldEtcd
+		case err != nil:
 			return nil, err
 		}
 	}

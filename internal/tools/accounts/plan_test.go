@@ -2,11 +2,14 @@ package accounts
 
 import (
 	"fmt"
+	"net"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+	"google.golang.org/grpc"
 
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
@@ -217,4 +220,19 @@ func TestLargeFile(t *testing.T) {
 	f.apply(string(text), Options{})
 	require.Equal(t, s, f.read().Set)
 	require.Empty(t, f.plan(string(text), Options{Prune: true}).Steps)
+}
+
+// TestEtcd34: its Auth service lacks the method AuthStatus.
+func TestEtcd34(t *testing.T) {
+	ln, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	server := grpc.NewServer()
+	go func() { _ = server.Serve(ln) }() // it ends with Stop
+	defer server.Stop()
+	client, err := clientv3.New(clientv3.Config{Endpoints: []string{ln.Addr().String()}, Logger: zap.NewNop()})
+	require.NoError(t, err)
+	defer client.Close()
+
+	_, err = (&Client{Auth: client, Timeout: time.Minute}).Read(t.Context())
+	require.ErrorIs(t, err, ErrOldEtcd)
 }

@@ -22,9 +22,9 @@ type FileError struct {
 // Error implements error.
 func (e *FileError) Error() string { return fmt.Sprintf("line %d: %s", e.Line, e.Reason) }
 
-// maxScalar bounds the memory for one string of a file. Members accept values of 1.5 MiB by
-// default, and an escape sequence takes up to six bytes for one.
-const maxScalar = 256 << 20
+// maxScalar bounds the memory for one string of a file, which is a few times its length. etcd
+// recommends values of at most 10 MiB, and an escape sequence takes up to six bytes for one.
+const maxScalar = 64 << 20
 
 // scanner reads the punctuation and the values of JSON from a stream. Unlike json.Decoder, it knows
 // the line of each, and accepts a comma after the last item, which remains if a user deletes a
@@ -184,7 +184,7 @@ func (s *scanner) readString(expected string) (text string, err error) {
 		case c == '\n' || c == '\r':
 			return "", s.fail(`a text lacks its closing quote; write a line break as \n`)
 		case len(raw) == maxScalar:
-			return "", s.fail("a text is longer than %d MiB", maxScalar>>20)
+			return "", s.fail("a text is longer than %d MiB, which is the limit for a key or a value", maxScalar>>20)
 		}
 		raw = append(raw, c)
 		isClosingQuote := c == '"' && !isEscaped && len(raw) > 1

@@ -338,3 +338,15 @@ func FuzzFile(f *testing.F) {
 		}
 	})
 }
+
+// TestHugeValue: an import gives up long before it has read such a value into memory.
+func TestHugeValue(t *testing.T) {
+	chunk := strings.Repeat("a", 1<<20)
+	parts := []io.Reader{strings.NewReader(`{"key":"k","value":"`)}
+	for range 65 {
+		parts = append(parts, strings.NewReader(chunk))
+	}
+
+	_, err := new(transfer.Import).Steps(t.Context(), io.MultiReader(parts...), nil)
+	require.ErrorContains(t, err, "longer than 64 MiB")
+}
