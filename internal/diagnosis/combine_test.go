@@ -6,7 +6,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestDeadMemberCountsOnce: without a user, the metrics name the member, and --endpoints its address.
+// TestDeadMemberCountsOnce: without a user, the metrics name the member, and --endpoints its
+// address.
 func TestDeadMemberCountsOnce(t *testing.T) {
 	s := newScene(3)
 	s.hidesList = true

@@ -283,6 +283,7 @@ func (s *statusPages) topPage() *telemetry.TopPage {
 		Report:     s.top.Report(time.Now()),
 		Watches:    telemetry.Watches{Streams: w.Streams, Watches: w.Watchers, Behind: w.Slow, Waiting: w.Pending},
 		Holders:    s.services.Holders(),
+		Leases:     int64(s.storage.state.Leases().Len()),
 		ClientURLs: urls,
 	}
 }

@@ -133,10 +133,21 @@ type TopPage struct {
 	// the URLs of all members, by ID. Versions up to 1.4 send neither.
 	Holders    []Holder            `json:"holders,omitempty"`
 	ClientURLs map[string][]string `json:"client_urls,omitempty"`
+	// Leases is the number of all leases in the cluster. Version 1.5 does not send it.
+	Leases int64 `json:"leases,omitempty"`
 	// Members has the numbers of each member, and NotShown the URLs that did not answer. Both
 	// are set only in merged pages.
 	Members  []NameStats `json:"members,omitempty"`
 	NotShown []string    `json:"not_shown,omitempty"`
+}
+
+// UnheldLeases returns the number of leases that Holders does not account for.
+func (p *TopPage) UnheldLeases() int64 {
+	unheld := p.Leases
+	for _, h := range p.Holders {
+		unheld -= h.Leases
+	}
+	return max(unheld, 0)
 }
 
 // UnmarshalJSON implements json.Unmarshaler. Report is not nil afterwards, even if the text has
@@ -483,7 +494,7 @@ func Merge(pages []*TopPage) *TopPage {
 			all.Member += ", "
 		}
 		all.Member += p.Member
-		all.Seconds = max(all.Seconds, p.Seconds)
+		all.Seconds, all.Leases = max(all.Seconds, p.Seconds), max(all.Leases, p.Leases)
 		all.Watches.Streams += p.Watches.Streams
 		all.Watches.Watches += p.Watches.Watches
 		all.Watches.Behind += p.Watches.Behind

@@ -61,6 +61,7 @@ func TestWhatHappened(t *testing.T) {
 		{"empty-state", w.restoreEmptyState}, {"twice", w.submitTwice}, {"interim", w.findInterimKeys},
 		{"filter", w.clearFilter}, {"cut", w.loseStream}, {"leases", w.pageLeases},
 		{"spaces", w.tellSpacesApart}, {"binary", w.stayInBinaryFolder},
+		{"last-values", w.restoreLastValues}, {"typed-prefix", w.changePrefixOfImport}, {"counts", w.countChanges},
 	} {
 		t.Run(task.name, func(t *testing.T) {
 			w.t = t
@@ -128,9 +129,87 @@ func (w *walk) findInterimKeys() {
 	w.see(".summary", "Deleted in between: 500")
 	w.see(".interim", "/interim/000")
 	w.shoot("interim")
-	w.follow("Restore them from the state before the first deletion")
+	w.follow("Restore their last values")
 	w.follow("Restore keys: 500")
 	require.Equal(w.t, "v", w.get("/interim/499"))
+}
+
+// restoreLastValues brings back keys that were created and deleted one after the other.
+func (w *walk) restoreLastValues() {
+	w.put("/jobs/old", "kept")
+	w.put("/jobs/equal", "v")
+	before := w.deletePrefix("/jobs/none")
+	w.deletePrefix("/jobs/old")
+	for _, write := range [][2]string{{"a", "first"}, {"b", "b"}, {"a", "last"}, {"c", "c"}, {"equal", "v"}} {
+		w.put("/jobs/"+write[0], write[1])
+		w.deletePrefix("/jobs/" + write[0])
+	}
+	w.put("/jobs/equal", "v")
+
+	w.open(fmt.Sprint("changed?prefix=/jobs/&since=", before))
+	w.see(".summary", "Deleted in between: 3")
+	w.follow("Restore their last values")
+	w.count(".plan > li", 3)
+	w.shoot("preview")
+	w.follow("Restore keys: 3")
+	w.see(".written", "Keys written: 3.")
+	for key, want := range map[string]string{"a": "last", "b": "b", "c": "c"} {
+		require.Equal(w.t, want, w.get("/jobs/"+key))
+	}
+}
+
+func (w *walk) changePrefixOfImport() {
+	file := filepath.Join(w.t.TempDir(), "keys.json")
+	require.NoError(w.t, os.WriteFile(file, []byte(`{"key":"typed","value":"v"}`), 0o600))
+	w.open("import")
+	w.chooseFile(file)
+	w.follow("Show the difference")
+
+	w.focus("main input[name=prefix]", "")
+	w.keys("/moved/")
+	w.await(`document.querySelector('.confirm button').disabled`)
+	w.see(".confirm", "Update the preview first")
+	w.shoot("outdated")
+	w.follow("Update the preview")
+	w.follow("Import keys: 1")
+	require.Equal(w.t, "v", w.get("/moved/typed"))
+}
+
+// countChanges adds up the rows and the notes of a live view.
+func (w *walk) countChanges() {
+	shows := func(changes int) {
+		w.t.Helper()
+		w.await(`[...document.querySelectorAll('#live li:not([hidden])')].reduce((sum, row) =>
+			sum + (row.children.length ? 1 : Number(row.textContent.match(/\d+/))), 0) === %d`, changes)
+	}
+	w.open("live?prefix=/counted/")
+	w.see("#state", "Waiting for changes")
+	w.putHundreds("/counted/a/", 1)
+	w.see("#live", "and 50 more changes")
+
+	// A filter brings the missing rows, which must not count twice afterwards.
+	w.focus("#filter", "")
+	w.keys("a")
+	w.count("#live li > a", 100)
+	w.keys(kb.Backspace)
+	w.count("#live li > a", 50)
+	shows(100)
+
+	w.press("Pause")
+	w.putHundreds("/counted/b/", 3)
+	w.see("#state", "New changes: 300")
+	shows(100)
+	w.press("Continue")
+	shows(400)
+
+	// With a filter, more rows arrive than the page keeps.
+	w.focus("#filter", "")
+	w.keys("many")
+	w.putHundreds("/counted/many/", 9)
+	w.count("#live li > a", 900)
+	w.putHundreds("/counted/many/more", 6)
+	shows(1500)
+	w.see("#live", "more changes")
 }
 
 func (w *walk) clearFilter() {
@@ -248,6 +327,20 @@ func TestLostMembers(t *testing.T) {
 		cluster.Members[0].Kill()
 		w.see("#overview h1", "1 of 3 members down")
 		w.shoot("endpoint")
+
+		w.open("new?prefix=/after")
+		w.await(`document.activeElement.name === 'key'`)
+		w.keys(kb.Tab + "value")
+		w.follow("Show the difference")
+		w.follow("Write this value")
+		for page, text := range map[string]string{
+			"key?key=/after": "value", "leases": "Leases in all", "load": "Busiest", "backup": "no continuous backup",
+			"changed?since=1": "/after", "live": "Waiting for changes",
+		} {
+			w.open(page)
+			w.see("main", text)
+			w.count(".stale", 0)
+		}
 	})
 	t.Run("quorum", func(t *testing.T) {
 		w, cluster := startOpenWalk(t, 3, nil)
@@ -260,6 +353,85 @@ func TestLostMembers(t *testing.T) {
 		w.open("leases")
 		w.see(".leases td:last-child", "unknown")
 		w.shoot("leases")
+		for _, page := range []string{"leases", "load", "backup"} {
+			w.open(page)
+			w.see(".stale", "Possibly stale")
+		}
+	})
+	t.Run("all", func(t *testing.T) {
+		w, cluster := startOpenWalk(t, 1, nil)
+		_, err := w.client.Grant(t.Context(), 3600)
+		require.NoError(t, err)
+		w.open("live")
+		w.see("#state", "Waiting for changes")
+		cluster.Members[0].Kill()
+		w.see("#state", "Cut off")
+		w.shoot("live")
+
+		cluster.Restart(0)
+		w.put("/back", "")
+		w.see("#live", "/back")
+		w.see("#state", "Waiting for changes")
+		w.open("load")
+		w.see(".unheld", "unknown clients: 1.")
+	})
+}
+
+// TestDisplayedTimes: a time from a page selects the state beside it.
+func TestDisplayedTimes(t *testing.T) {
+	archive := "file://" + t.TempDir()
+	w, cluster := startOpenWalk(t, 1, []string{"--backup-to=" + archive})
+	readTime := func(selector string) string {
+		w.see(selector, ":")
+		text, err := chromedp.Run(w.ctx,
+			chromedp.Evaluate[string](fmt.Sprintf(`document.querySelector(%q).textContent`, selector)))
+		require.NoError(t, err)
+		return text
+	}
+	w.put("/timed", "")
+	revision := w.deletePrefix("/none")
+	w.runInShell("unset ETCDCTL_PASSWORD; dolmen backup now --endpoints=" + cluster.Endpoints()[0])
+
+	w.open("versions?key=/timed")
+	w.open("changed?since=" + url.QueryEscape(readTime(".version time")))
+	w.open("changed?since=" + url.QueryEscape(readTime(".summary time")))
+	w.see(".summary", fmt.Sprint("since revision ", revision))
+
+	w.open("backup")
+	fetched := w.runInShell(fmt.Sprintf("dolmen backup fetch %s --at %q -o %s -w json", archive,
+		readTime("tr:nth-last-child(4) time, tr:nth-last-child(5) time"), filepath.Join(t.TempDir(), "state.db")))
+	require.Regexp(t, fmt.Sprintf(`"revision": ?%d\b`, revision), fetched)
+}
+
+// TestSignOutEndsLiveView: another tab signs out. The flags of the console may have a user too.
+func TestSignOutEndsLiveView(t *testing.T) {
+	watchAndSignOut := func(w *walk) {
+		w.open("live?prefix=/prod/")
+		w.see("#state", "Waiting for changes")
+		w.put("/prod/private", "of the session")
+		w.see("#live", "of the session")
+		w.await(`(r => (r.open('POST', 'sign-out', false), r.send(), true))(new XMLHttpRequest())`)
+		w.await(`!document.body.textContent.includes('of the session')`)
+	}
+	for name, isServed := range map[string]bool{"dolmen": false, "member": true} {
+		t.Run(name, func(t *testing.T) {
+			w := startWalk(t, isServed)
+			watchAndSignOut(w)
+			w.see("h1", "Sign in")
+		})
+	}
+
+	t.Run("flags", func(t *testing.T) {
+		member := harness.Start(t, harness.Dolmen, harness.Options{NoFsync: true, Args: []string{"--bcrypt-cost=4"}})
+		w := &walk{client: addUsers(t, member.Endpoint())}
+		w.browser = startBrowser(t, harness.StartConsole(t, member.Endpoint(), "--user=alice:secret"))
+		w.see(".user b", "alice")
+		w.open("sign-in")
+		w.await(`document.activeElement.name === 'name'`)
+		w.keys("root" + kb.Tab + "secret" + kb.Enter)
+		w.see(".user b", "root")
+		watchAndSignOut(w)
+		w.see(".user b", "alice")
 	})
 }
 

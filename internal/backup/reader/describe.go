@@ -17,7 +17,7 @@ import (
 
 // DescribeState returns a revision and its time in the local zone, as text for users.
 func DescribeState(revision int64, at time.Time) string {
-	return fmt.Sprintf("revision %d of %s", revision, when.When{Time: at.Local()})
+	return fmt.Sprintf("revision %d of %s", revision, when.Format(at))
 }
 
 // DescribeCluster returns the label and the ID of a cluster.

@@ -133,6 +133,11 @@ func (w When) String() string {
 	return "latest"
 }
 
+// Format returns a time in the local zone, for a text that shows it beside a state. Parse reads it
+// back to the millisecond, in which members and archives record their times. So it selects that
+// state.
+func Format(t time.Time) string { return When{Time: t.Local()}.String() }
+
 // cutDayWords returns the words without "today", "yesterday" and "at". isNamed says that they name
 // a day. day is then its offset from today.
 func cutDayWords(words []string) (rest []string, day int, isNamed bool) {

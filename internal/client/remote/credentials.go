@@ -82,6 +82,20 @@ func (a *Access) ChooseURL(urls []string) string {
 	return urls[max(0, slices.IndexFunc(urls, a.mayGetCredentials))]
 }
 
+// WithFallbacks returns a copy of the access that tries the URLs of other members before its
+// endpoints. It leaves out those that differ from the first endpoint in TLS, because a gRPC client
+// has one setting for all.
+func (a *Access) WithFallbacks(urls []string) *Access {
+	wider := *a
+	wider.named = a.operatorEndpoints()
+	isUnfit := func(url string) bool {
+		isEndpoint := slices.ContainsFunc(a.Endpoints, func(e string) bool { return a.completeURL(e) == url })
+		return isEndpoint || isPlain(url) != isPlain(a.completeURL(a.Endpoints[0]))
+	}
+	wider.Endpoints = append(slices.DeleteFunc(slices.Clone(urls), isUnfit), a.Endpoints...)
+	return &wider
+}
+
 // guardedTransport keeps credentials out of HTTP requests to URLs that may not get them.
 type guardedTransport struct {
 	next   http.RoundTripper

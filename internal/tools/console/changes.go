@@ -67,6 +67,9 @@ type changesPage struct {
 	// DeletesAll is true if the restore is refused, because it would delete all keys.
 	DeletesAll bool
 	Interim    interimDeletions
+	// IsInterim is true if the page is the preview for restoring the keys of another page's
+	// Interim.
+	IsInterim bool
 }
 
 // HasForeign reports whether the undo would write more keys than the console has changed (Own). The
@@ -109,16 +112,31 @@ func (r *reader) newUndo(ctx context.Context, request past.UndoRequest) (past.Un
 }
 
 // newRestore returns the undo for the page "What changed?". It brings the selected keys from their
-// state at the revision preview to the state target. The caller must close it.
+// state at the revision preview to the state target. The caller must call end, unless there is an
+// error.
 //
 // With the parameter "only" in the page's address, the undo restores only deleted keys. With
-// "until", it takes back only the changes up to that revision.
-func (r *reader) newRestore(ctx context.Context, s selection, target revert.State, preview int64) (past.Undo, error) {
-	request := past.UndoRequest{Keys: s.keys(), Target: target, Preview: preview, DeletedOnly: r.isOn("only")}
-	if until := r.number("until"); until > 0 {
-		request.End = new(past.At(when.When{Revision: until}))
+// "until", it takes back only the changes up to that revision. With "interim", it restores the keys
+// that were created and deleted since target instead.
+func (r *reader) newRestore(
+	ctx context.Context, s selection, target revert.State, preview int64,
+) (u past.Undo, end func(), err error) {
+	request := past.UndoRequest{Keys: s.keys(), Target: target, Preview: preview}
+	if !r.isOn("interim") {
+		request.DeletedOnly = r.isOn("only")
+		if until := r.number("until"); until > 0 {
+			request.End = new(past.At(when.When{Revision: until}))
+		}
 	}
-	return r.newUndo(ctx, request)
+	if u, err = r.newUndo(ctx, request); err != nil || !r.isOn("interim") {
+		return u, func() { discard(u) }, err
+	}
+
+	values, err := r.narrowToInterim(ctx, s, u)
+	if err != nil {
+		discard(values)
+	}
+	return u, func() { discard(u); discard(values) }, err
 }
 
 // discard closes the owner of a temporary file. An error does not matter, because the file has no
@@ -142,6 +160,7 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	body := &changesPage{
 		plan: &plan{isPast: true, Cancel: r.showAddress(s)}, Selection: s, Until: r.number("until"),
 		Since: cmp.Or(r.query.Get("since"), defaultSince), Own: r.number("own"), Separator: r.separator,
+		IsInterim: r.isOn("interim"),
 	}
 	for _, c := range []struct{ since, text string }{
 		{"10m", r.say("10 minutes")}, {"1h", r.say("1 hour")}, {"24h", r.say("1 day")},
@@ -170,11 +189,11 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	}
 	p.Command = r.undoCommand(s, stateName, body.State.Flags)
 
-	u, err := r.newRestore(ctx, s, body.State.State, latestRevision)
+	u, end, err := r.newRestore(ctx, s, body.State.State, latestRevision)
 	if err != nil {
 		return p, err
 	}
-	defer discard(u)
+	defer end()
 
 	body.Undelete = r.suggestUndelete(s)
 	differing := newKeySet()
@@ -191,8 +210,8 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	if body.DeletesAll, err = r.deletesAll(ctx, s, body.plan, u.Preview); err != nil {
 		return p, err
 	}
-	if body.Until == 0 && !r.isOn("only") {
-		body.Interim = r.findInterimDeletions(ctx, s, body.State.Revision, u.Preview, differing)
+	if body.Until == 0 && !r.isOn("only") && !body.IsInterim {
+		body.Interim = r.listInterim(ctx, s, stateName, u, differing)
 	}
 	body.Warnings, body.EndangersState = u.Warnings(), u.EndangersTarget(ctx)
 	r.addOrigins(ctx, body.Rows)
@@ -286,12 +305,13 @@ func (r *reader) offerRestore(ctx context.Context, body *changesPage, stateName 
 	body.Button = r.describeRestore(body.plan)
 	body.Submit = r.addressOf(s, "changed", "since", stateName, "found", formatNumber(body.State.Revision),
 		"preview", formatNumber(preview), "until", formatNumber(body.Until), "only", r.query.Get("only"),
-		"leased", r.query.Get("leased"), "unleased", r.query.Get("unleased"))
+		"leased", r.query.Get("leased"), "unleased", r.query.Get("unleased"), "interim", r.query.Get("interim"),
+		"writes", formatNumber(int64(body.Writes)))
 
 	// If there are several keys, each one that can be restored links to a page for it alone.
 	for _, row := range body.Rows {
 		if len(body.Rows) > 1 && row.Skipped == "" {
-			row.Restore = r.address("changed", "key", row.Key, "since", stateName)
+			row.Restore = r.address("changed", "key", row.Key, "since", stateName, "interim", r.query.Get("interim"))
 		}
 	}
 }
@@ -323,6 +343,9 @@ func (r *reader) deletesAll(ctx context.Context, s selection, p *plan, preview i
 
 // undoCommand returns the command that shows the same changes. Like the page, it writes nothing.
 func (r *reader) undoCommand(s selection, since, flags string) string {
+	if r.isOn("interim") { // no command does this
+		return ""
+	}
 	command := "undo --dry-run --to=" + r.cluster.Quote(since)
 	if until := r.number("until"); until > 0 {
 		command = "undo --dry-run --changed-between=" + r.cluster.Quote(fmt.Sprint(since, ",", until))
@@ -358,19 +381,23 @@ func (r *reader) restore(ctx context.Context) (string, error) {
 		return "", errOutdatedPreview
 	}
 
-	u, err := r.newRestore(ctx, s, state.State, preview)
+	u, end, err := r.newRestore(ctx, s, state.State, preview)
 	if err != nil {
 		return "", err
 	}
+	defer end()
 	return r.writeUndo(ctx, s, u)
 }
 
-// writeUndo writes the steps of an undo, and closes it.
+// writeUndo writes the steps of an undo.
 func (r *reader) writeUndo(ctx context.Context, s selection, u past.Undo) (string, error) {
-	defer discard(u)
 	var p plan
 	if err := u.Steps(ctx, p.count); err != nil {
 		return "", err
+	}
+	// A compaction since the preview may have removed some of the deleted values.
+	if r.isOn("interim") && int64(p.Writes) != r.number("writes") {
+		return "", errOutdatedPreview
 	}
 	if isRefused, err := r.deletesAll(ctx, s, &p, u.Preview); isRefused || err != nil {
 		return "", cmp.Or[error](err, errDeleteAll)
@@ -439,5 +466,6 @@ func (r *reader) delete(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", err
 	}
+	defer discard(u)
 	return r.writeUndo(ctx, s, u)
 }

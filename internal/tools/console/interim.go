@@ -1,22 +1,36 @@
 package console
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"hash/maphash"
+	"maps"
+	"slices"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
 )
 
-// interimTime bounds the search of "What changed?" for deletions.
-const interimTime = 6 * time.Second
+const (
+	// interimTime bounds the search of "What changed?" for deletions.
+	interimTime = 6 * time.Second
+	// maxInterimNames bounds the memory for the names of the deleted keys, in bytes.
+	maxInterimNames = 32 << 20
+	// A transaction looks for up to existenceBatch keys, or reads up to valueBatch values.
+	existenceBatch, valueBatch = 100, 16
+)
 
-// interimDeletions are the keys that were deleted after a state, but that a comparison with the
-// present does not show. Most of them were also created after that state.
+// interimDeletions are the keys that were created after a state and are deleted now, so that a
+// comparison with the present does not show them.
 type interimDeletions struct {
 	Count        int
 	Rows         []link // up to planRows
-	Before       string // the address of the page that restores the state before the first deletion
+	Restore      string // the address of the page that restores them
 	IsIncomplete bool
 }
 
@@ -31,46 +45,132 @@ type keySet struct {
 
 func newKeySet() keySet { return keySet{maphash.MakeSeed(), map[uint64]bool{}} }
 
-// add adds a key, and reports whether it is new.
-func (s keySet) add(key []byte) bool {
-	hash := maphash.Bytes(s.seed, key)
-	isNew := !s.hashes[hash]
-	s.hashes[hash] = true
-	return isNew
-}
+func (s keySet) add(key []byte)      { s.hashes[maphash.Bytes(s.seed, key)] = true }
+func (s keySet) has(key []byte) bool { return s.hashes[maphash.Bytes(s.seed, key)] }
 
-// findInterimDeletions returns the selected keys that were deleted after the revision since, up to
-// last. It leaves out the keys in listed, and adds the others to it. A failure only makes the
-// result incomplete, because the rest of the page does not need it.
-func (r *reader) findInterimDeletions(
-	ctx context.Context, s selection, since, last int64, listed keySet,
-) (d interimDeletions) {
-	ctx, cancel := context.WithTimeout(ctx, interimTime)
-	defer cancel()
+// lastDeletions has the revision of each key's last deletion.
+type lastDeletions map[string]int64
+
+// Matches implements revert.Filter.
+func (d lastDeletions) Matches(key []byte) bool { return d[string(key)] != 0 }
+
+// findInterim returns the selected keys that were deleted after the revision since, and do not
+// exist at the revision preview. It leaves out the differing keys, which existed at since. The list
+// and the restore both use it, so they agree.
+//
+// isIncomplete is true if the search has ended early, as it does after searchTime, or if a part of
+// the history is compacted.
+func (r *reader) findInterim(
+	ctx context.Context, s selection, since, preview int64, differing keySet, searchTime time.Duration,
+) (found lastDeletions, isIncomplete bool, err error) {
+	// The value before a deletion is gone if that revision is compacted.
+	oldest, err := r.findOldest(ctx, s)
+	if err != nil {
+		return nil, true, err
+	}
+
+	found, nameBytes := lastDeletions{}, 0
 	add := func(e *mvccpb.Event) error {
-		if !listed.add(e.Kv.Key) {
+		if differing.has(e.Kv.Key) {
 			return nil
 		}
-		if d.Count == maxPlanKeys {
+		if !found.Matches(e.Kv.Key) {
+			nameBytes += len(e.Kv.Key)
+		}
+		if len(found) == maxPlanKeys || nameBytes > maxInterimNames {
 			return errPlanTooLarge
 		}
-		if d.Count == 0 {
-			d.Before = r.addressOf(s, "changed", "since", formatNumber(e.Kv.ModRevision-1), "only", "yes")
-		}
-		if key := string(e.Kv.Key); d.Count < planRows {
-			d.Rows = append(d.Rows, link{Text: formatName(key), Address: r.address("versions", "key", key)})
-		}
-		d.Count++
+		found[string(e.Kv.Key)] = e.Kv.ModRevision
 		return nil
 	}
 
-	for from := since + 1; from <= last; {
-		compacted, err := r.bulkClient().ReadDeletions(ctx, s.keys(), from, last, add)
-		d.IsIncomplete = d.IsIncomplete || err != nil || compacted > 0
-		if err != nil || compacted <= from {
-			break
+	isIncomplete = oldest.Revision > since
+	if first := max(since, oldest.Revision) + 1; first <= preview {
+		searchCtx, cancel := context.WithTimeout(ctx, searchTime)
+		defer cancel()
+		compacted, err := r.bulkClient().ReadDeletions(searchCtx, s.keys(), first, preview, add)
+		isIncomplete = isIncomplete || err != nil || compacted > 0
+	}
+
+	exists := func(key string) clientv3.Op {
+		return clientv3.OpGet(key, clientv3.WithRev(preview), clientv3.WithKeysOnly())
+	}
+	err = r.readEach(ctx, found, existenceBatch, exists, func(kv *mvccpb.KeyValue) error {
+		delete(found, string(kv.Key))
+		return nil
+	})
+	return found, isIncomplete, err
+}
+
+// readEach sends a read for each key, some at a time, and calls fn for the results in key order.
+func (r *reader) readEach(
+	ctx context.Context, keys lastDeletions, batchSize int, read func(key string) clientv3.Op,
+	fn func(*mvccpb.KeyValue) error,
+) error {
+	for batch := range slices.Chunk(slices.Sorted(maps.Keys(keys)), batchSize) {
+		var reads []clientv3.Op
+		for _, key := range batch {
+			reads = append(reads, read(key))
 		}
-		from = compacted
+		res, err := r.bulkClient().Send(ctx, clientv3.OpTxn(nil, reads, nil))
+		if err != nil {
+			return err
+		}
+
+		for _, one := range res.Txn().Responses {
+			for _, kv := range one.GetResponseRange().GetKvs() {
+				if err := fn(kv); err != nil {
+					return err
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// listInterim returns the part of "What changed?" about the keys of findInterim. stateName is as in
+// offerRestore. A failure only makes the result incomplete, because the rest of the page does not
+// need it.
+func (r *reader) listInterim(
+	ctx context.Context, s selection, stateName string, u past.Undo, differing keySet,
+) interimDeletions {
+	found, isIncomplete, err := r.findInterim(ctx, s, u.Target.Revision, u.Preview, differing, interimTime)
+	if err != nil {
+		return interimDeletions{IsIncomplete: true}
+	}
+
+	d := interimDeletions{
+		Count: len(found), IsIncomplete: isIncomplete,
+		Restore: r.addressOf(s, "changed", "since", stateName, "interim", "yes"),
+	}
+	for _, key := range slices.Sorted(maps.Keys(found))[:min(len(found), planRows)] {
+		d.Rows = append(d.Rows, link{Text: formatName(key), Address: r.address("versions", "key", key)})
 	}
 	return d
+}
+
+// narrowToInterim changes the undo to a state into one that restores the keys of findInterim, each
+// with its last value before its deletion. The caller must close the result, also after an error.
+func (r *reader) narrowToInterim(ctx context.Context, s selection, u past.Undo) (*revert.SavedKeys, error) {
+	values, differing := revert.NewSavedKeys(""), newKeySet()
+	var limits plan
+	err := u.Steps(ctx, func(step revert.Step) error {
+		differing.add(step.Key())
+		return limits.count(step)
+	})
+	if err = errors.Join(err, u.Close()); err != nil {
+		return values, err
+	}
+	found, _, err := r.findInterim(ctx, s, u.Target.Revision, u.Preview, differing, bulkTimeout)
+	if err != nil {
+		return values, err
+	}
+
+	limits = plan{}
+	lastValue := func(key string) clientv3.Op { return clientv3.OpGet(key, clientv3.WithRev(found[key]-1)) }
+	err = r.readEach(ctx, found, valueBatch, lastValue, func(kv *mvccpb.KeyValue) error {
+		return cmp.Or(limits.count(revert.Step{Change: revert.Change{After: kv}}), values.Add(kv))
+	})
+	u.Keys.Filter, u.Target.Saved = found, values
+	return values, err
 }

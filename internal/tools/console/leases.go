@@ -79,10 +79,11 @@ func (r *reader) readLeases(ctx context.Context) (page, error) {
 	}
 	for _, id := range ids[from:min(from+pageLeases, len(ids))] {
 		var row leaseRow
-		if !body.IsLimited {
+		cannotAsk := body.IsLimited || r.isStale // only a leader tells the keys of a lease
+		if !cannotAsk {
 			row, err = r.readLeaseRow(ctx, id, rowLeaseKeys)
 		}
-		if body.IsLimited || err != nil {
+		if cannotAsk || err != nil {
 			row = r.newLeaseRow(id, r.readRemaining(ctx, clientv3.LeaseID(id)), own[id], rowLeaseKeys)
 			row.AreKeysUnknown = !body.IsLimited
 		}
@@ -184,6 +185,9 @@ func (r *reader) searchLeases(ctx context.Context, body *leasesPage) (map[int64]
 
 // readRemaining returns the remaining time of a lease, or why it is unknown.
 func (r *reader) readRemaining(ctx context.Context, id clientv3.LeaseID) string {
+	if r.isStale {
+		return r.say("remaining time unknown: %s", r.say(explain(context.DeadlineExceeded)))
+	}
 	lease, err := r.cluster.API().TimeToLive(ctx, id)
 	if err != nil {
 		return r.say("remaining time unknown: %s", r.say(explain(err)))

@@ -19,6 +19,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 )
@@ -103,6 +105,9 @@ const (
 	// liveHeartbeat is the longest time without a message. Proxies end a silent stream: nginx does
 	// so after 60 seconds.
 	liveHeartbeat = 30 * time.Second
+	// confirmInterval is how often a stream checks that the cluster answers. etcd's client does not
+	// report that a watch has lost its connection.
+	confirmInterval = 5 * time.Second
 	// writeTimeout ends a stream whose browser reads nothing.
 	writeTimeout = 10 * time.Second
 )
@@ -120,7 +125,14 @@ type liveMessage struct {
 
 	// NeedsSignIn makes the browser load the page again, which then is the form to sign in.
 	NeedsSignIn bool
+	// User is set in the first message. The browser loads the page again if that shows another
+	// user.
+	User *string
 }
+
+// errCutOff ends a stream whose cluster does not answer. The browser says so until a new one
+// begins.
+var errCutOff = fmt.Errorf("live view: %w", context.DeadlineExceeded)
 
 // keyRow is a version of a key in a list, or its deletion.
 type keyRow struct {
@@ -143,7 +155,7 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 		s.signOutIfRefused(current, err)
 		http.Error(w, explain(err), chooseStatus(err))
 	}
-	c, _, err := current.connection(s.Connect)
+	c, signedIn, err := current.connection(s.Connect)
 	if err != nil {
 		refuse(err)
 		return
@@ -151,8 +163,12 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	rd, prefix := newReader(c, r.URL.Query(), chooseLanguage(r)), r.URL.Query().Get("prefix")
 
 	findCtx, cancelFind := context.WithTimeout(r.Context(), pageTimeout)
+	defer cancelFind()
+	if err := c.CheckConnection(findCtx); err != nil {
+		refuse(err)
+		return
+	}
 	watchable, currentRevision, err := rd.findWatchable(findCtx, prefix)
-	cancelFind()
 	if err != nil {
 		refuse(err)
 		return
@@ -209,12 +225,23 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 		watches.Go(func() { changes.collect(ctx, max(from, earliest), watch) })
 		<-begun
 	}
-	rd.streamEvents(w, changes)
+	watches.Go(func() { cancel(awaitCutOff(ctx, c)) })
+	rd.streamEvents(w, changes, func() bool { return signedIn && !current.hasConnection(c) })
 
 	changes.mu.Lock()
 	ended := changes.ended
 	changes.mu.Unlock()
 	s.signOutIfRefused(current, ended)
+}
+
+// awaitCutOff returns errCutOff when the cluster stops answering, and nil when ctx ends.
+func awaitCutOff(ctx context.Context, c Cluster) error {
+	for deadline.Sleep(ctx, confirmInterval) {
+		if (c.CheckConnection(ctx) != nil || !isConfirmed(ctx, c, confirmTimeout)) && ctx.Err() == nil {
+			return errCutOff
+		}
+	}
+	return nil
 }
 
 // liveChanges has the events for the next message of a live view. It is safe for concurrent use.
@@ -273,8 +300,8 @@ func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) 
 	}
 	close(backlog)
 	adding.Wait()
-	if errors.Is(context.Cause(ctx), errViewEvicted) {
-		err = errViewEvicted
+	if cause := context.Cause(ctx); errs.IsAny(cause, errViewEvicted, errCutOff) {
+		err = cause
 	}
 
 	c.mu.Lock()
@@ -388,9 +415,10 @@ func (c *liveChanges) take() liveMessage {
 
 // streamEvents sends the collected changes to the browser every liveInterval. Without news, it only
 // sends an empty message after each liveHeartbeat. It returns when a send fails, or when it has
-// reported the end of a watch.
-func (r *reader) streamEvents(w http.ResponseWriter, changes *liveChanges) {
-	if !new(liveMessage).send(w, r.language) { // so that the browser knows that the stream has begun
+// reported the end of a watch. Once hasSignedOut is true, it sends no further change.
+func (r *reader) streamEvents(w http.ResponseWriter, changes *liveChanges, hasSignedOut func() bool) {
+	first := liveMessage{User: &r.cluster.API().Username}
+	if !first.send(w, r.language) { // so that the browser knows that the stream has begun
 		return
 	}
 	ticker := time.NewTicker(liveInterval)
@@ -399,6 +427,9 @@ func (r *reader) streamEvents(w http.ResponseWriter, changes *liveChanges) {
 	for {
 		<-ticker.C
 		message := changes.take()
+		if hasSignedOut() {
+			message = liveMessage{Error: errSessionEnded.Error(), NeedsSignIn: true}
+		}
 		hasNews := len(message.Events) > 0 || message.More > 0 || message.IsCut || message.Error != ""
 		if !hasNews && time.Since(lastSent) <= liveHeartbeat {
 			continue

@@ -18,6 +18,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
+	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -33,7 +34,7 @@ type page struct {
 	Command           string // shows the same in a terminal
 	WithoutPassword   string // Config.WithoutPassword, on the form to sign in
 	Parents           []link
-	IsStale           bool         // the cluster has not confirmed the keys on the page
+	IsStale           bool         // the cluster has not confirmed the data on the page
 	SiteNotice        string       // says that the site accepts no writes, or only those of a drill
 	IsTenant          bool         // the user is known to be no administrator, so the page has no links for those
 	IsPosted          bool         // the page answers a form, so it may have a secret
@@ -71,7 +72,7 @@ var loadTemplates = sync.OnceValue(func() map[language]*template.Template {
 			"name":     formatName,
 			"field":    quoteName,
 			"ago":      func(t time.Time) string { return l.say("%s ago", l.formatAge(time.Since(t))) },
-			"time":     func(t time.Time) string { return t.Local().Format("2006-01-02 15:04:05 MST") },
+			"time":     func(t time.Time) string { return when.Format(t) },
 		}).ParseFS(pagesHTML, "*.html"))
 	}
 	return all
@@ -114,6 +115,9 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 		var role site.Role
 		if needsConnection(name) {
 			role = rd.cluster.ReadRole(ctx)
+		}
+		if needsConfirmation(name) && rd.cluster.CheckConnection(ctx) == nil {
+			rd.confirm(ctx)
 		}
 		p, err = rd.readPageOfSite(ctx, name, role)
 		p.User, p.IsStale = rd.cluster.API().Username, rd.isStale

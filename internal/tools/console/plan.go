@@ -417,7 +417,10 @@ func (s *Server) serveForm(
 	// address may have a long key in abbreviated form, and expandKey finds the whole key.
 	var next, user string
 	if err == nil {
-		user, err = rd.cluster.API().Username, rd.expandKey(ctx)
+		user, err = rd.cluster.API().Username, rd.cluster.CheckConnection(ctx)
+	}
+	if err == nil {
+		err = rd.expandKey(ctx)
 	}
 	if err == nil {
 		next, err = submit(rd, ctx)

@@ -25,7 +25,7 @@ type Cluster interface {
 	API() *clientv3.Client
 	Close() error
 	// CheckConnection returns an EndpointError if no member can be reached. It returns at once
-	// while there is a connection.
+	// while there is a connection, and otherwise also tries the members beside the endpoints.
 	CheckConnection(ctx context.Context) error
 
 	// ListDeletions calls fn for the revisions that have deleted a key, from the compaction up to
@@ -167,6 +167,12 @@ func Routes() (routes []string) {
 // and help most while the cluster is down.
 func needsConnection(name string) bool {
 	return name != "cluster" && name != "load" && name != "backup" && name != firstPage
+}
+
+// needsConfirmation reports whether a page shows what members answer even without a majority, and
+// has no read of keys that would notice this.
+func needsConfirmation(name string) bool {
+	return slices.Contains([]string{"leases", "lease", "load", "backup"}, name)
 }
 
 // changesKeys reports whether a request writes keys, or only prepares that.

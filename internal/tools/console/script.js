@@ -17,6 +17,13 @@ addEventListener('pagehide', () => {
 });
 addEventListener('pageshow', event => event.persisted && location.reload());
 
+// leavesForOtherUser loads the page again if an answer is for another user, as after a sign-out in another tab. It reports whether it does.
+function leavesForOtherUser(answer) {
+  const user = answer.body.dataset.user, isOther = user !== undefined && user !== document.body.dataset.user;
+  if (isOther) location.reload();
+  return isOther;
+}
+
 // fetchPart returns an element of the page to which a link or a button leads. If the page has none, the browser goes there, which shows the reason.
 // For an optional link, it stays.
 async function fetchPart(link, selector, signal) {
@@ -24,6 +31,7 @@ async function fetchPart(link, selector, signal) {
   mayHaveSecret ||= !link.href;
   const text = await fetch(address, { signal, headers: { 'Dolmen-Part': selector }, ...form }).then(response => response.ok && response.text()).catch(() => null);
   const page = parse(text || ''), part = page.querySelector(selector), stale = page.querySelector('.stale');
+  if (part && leavesForOtherUser(page)) return null;
   if (part && stale && !document.querySelector('.stale')) document.querySelector('main').prepend(stale);
   if (!part && !signal?.aborted && !link.isOptional) location = address;
   return part;
@@ -202,6 +210,17 @@ document.addEventListener('submit', event => {
   else sentAt.set(event.target, event.timeStamp);
 });
 
+// The form that writes belongs to the preview. It is off while a field shows something else.
+const confirmation = document.querySelector('.confirm');
+if (confirmation) {
+  const fields = [...document.querySelectorAll('main .controls input')];
+  const compare = () => {
+    const isOutdated = fields.some(field => field.value !== field.defaultValue);
+    [confirmation.querySelector('button').disabled, confirmation.querySelector('.outdated').hidden] = [isOutdated, !isOutdated];
+  };
+  ['input', 'pageshow'].forEach(kind => addEventListener(kind, compare));
+}
+
 document.querySelectorAll('a[data-auto], [data-auto] .next').forEach(link => link.click());
 document.querySelectorAll('pre[data-view]').forEach(highlight);
 document.querySelectorAll('input[name=key][autofocus]').forEach(input => {
@@ -264,6 +283,7 @@ if (overview) {
       document.title = unreached.querySelector('h1').textContent;
       return;
     }
+    if (leavesForOtherUser(page)) return;
     const focusable = () => [...overview.querySelectorAll('a, input, button, summary')], focused = focusable().indexOf(document.activeElement);
     const wasOpen = new Map([...overview.querySelectorAll('details')].map(finding => [finding.firstChild.textContent, finding.open]));
     page.querySelectorAll('details').forEach(finding => { finding.open = wasOpen.get(finding.firstChild.textContent) ?? finding.open; });
@@ -304,79 +324,100 @@ document.addEventListener('keydown', event => {
   event.preventDefault();
 });
 
-// The live view adds changes at the top. While it is paused, it keeps the last ones.
+// The live view adds changes at the top. Each change is either a row, or counted in one note.
 const live = document.querySelector('#live');
 if (live) {
   const pause = document.querySelector('#pause'), filter = document.querySelector('#filter'), state = document.querySelector('#state');
-  const maxRows = 1000, first = Number(live.dataset.from);
-  let held = [], isPaused = false, source, typing;
-  let resume = first; // the page has each change before this revision, or a note that it is missing
-  const isNote = row => row.matches('.note');
+  const maxRows = 1000, retryTime = 3000, first = Number(live.dataset.from);
+  let source, connecting;
+  let resume = first; // the page has each change before this revision, or a note about it
+  let position = first; // the same for the present stream, which may have a filter
+  let pausedAt = Infinity; // later rows are held back
+  const isNote = row => row.matches('.note'), isChange = row => row.children.length > 0;
+  const place = row => Number(row.dataset.place), isHeld = row => place(row) > pausedAt;
+  const count = rows => rows.reduce((sum, row) => sum + (isChange(row) ? 1 : Number(row.dataset.count ?? 0)), 0);
   const text = row => [...row.querySelectorAll(':scope > :not(small)')].map(part => part.textContent).join(' ').toLowerCase();
-  const hide = row => { // a note is about the stream that has sent it, and errors stay
-    row.hidden = isNote(row) ? row.dataset.filter !== filter.value : row.children.length > 0 && !text(row).includes(filter.value.toLowerCase());
-  };
-  const dropNotes = isDropped => {
-    held = held.filter(row => !isNote(row) || !isDropped(row));
-    [...live.children].filter(row => isNote(row) && isDropped(row)).forEach(note => note.remove());
-  };
-  const place = row => Number(row.dataset.place);
+  const passes = row => isNote(row) ? row.dataset.filter === filter.value // a note is about the stream that has sent it, and errors stay
+    : !isChange(row) || !filter.value || text(row).includes(filter.value.toLowerCase());
   const insert = row => {
     let next = live.firstChild;
     while (next && place(next) > place(row)) next = next.nextSibling;
-    for (let same = next; same && row.children.length > 0 && place(same) === place(row); same = same.nextSibling) {
+    for (let same = next; same && isChange(row) && place(same) === place(row); same = same.nextSibling) {
       if (same.firstChild.isEqualNode(row.firstChild)) return;
     }
     live.insertBefore(row, next);
   };
+  // fold replaces the rows beyond maxRows by a note.
+  const fold = rows => {
+    const dropped = rows.slice(maxRows), note = document.createElement('li');
+    if (dropped.length === 0) return;
+    Object.assign(note.dataset, { place: place(dropped[0]), filter: dropped[0].dataset.filter, count: count(dropped) });
+    Object.assign(note, { className: 'note', textContent: live.dataset.more.replace('0', note.dataset.count) });
+    dropped[0].before(note);
+    dropped.forEach(row => row.remove());
+  };
   const show = () => {
-    const texts = state.dataset;
-    state.textContent = [texts.again, isPaused ? `${texts.paused} ${held.length}` : texts.open, texts.ended][source.readyState];
-    if (isPaused) return;
-    held.forEach(hide);
-    held.forEach(insert);
-    held = [];
-    const hidden = [...live.querySelectorAll(':scope > [hidden]')];
-    if (hidden.length > 0 && live.children.length > maxRows) { // they go first, so the next stream without a filter must repeat them
-      resume = first;
-      dropNotes(note => !note.dataset.filter);
+    const groups = {};
+    for (const row of live.children) (groups[[isHeld(row), row.dataset.filter]] ??= []).push(row);
+    Object.values(groups).forEach(fold);
+    const held = [];
+    for (const row of live.children) {
+      const isPassed = passes(row);
+      if (isPassed && isHeld(row)) held.push(row);
+      row.hidden = !isPassed || isHeld(row);
     }
-    while (live.children.length > maxRows) (hidden.pop() ?? live.lastChild).remove();
+    const texts = state.dataset, isOpen = source.readyState === EventSource.OPEN;
+    state.textContent = !isOpen ? texts.again : pausedAt < Infinity ? `${texts.paused} ${count(held)}` : texts.open;
+    state.className = isOpen ? '' : 'caution';
+  };
+  // A browser gives up after a refusal, and does not tell its reason. After the end of the session, the values must leave the page.
+  const retry = async address => {
+    const failed = source, stop = new AbortController();
+    const response = await fetch(address, { signal: stop.signal }).catch(() => null);
+    stop.abort();
+    if (response?.status === 403) location.reload();
+    else if (source === failed) connecting = setTimeout(connect, retryTime);
   };
   // The console filters before it drops the changes of a burst. So a new filter needs a new stream, which repeats the changes since the page was read.
-  // A stream without a filter continues where the last such stream has ended.
+  // A stream without a filter continues where the last such stream has ended. Its notes count the rows of filtered streams too, so those go.
   const connect = () => {
     const address = new URL(live.dataset.events, location), wanted = filter.value;
-    let position = wanted ? first : resume;
+    position = wanted ? first : resume;
     Object.entries({ filter: wanted, from: position }).forEach(pair => address.searchParams.set(...pair));
-    dropNotes(note => note.dataset.filter);
+    [...live.children].filter(row => row.dataset.filter).forEach(row => row.remove());
+    clearTimeout(connecting);
     source?.close();
     source = new EventSource(address);
-    source.onopen = source.onerror = show;
+    source.onopen = show;
+    source.onerror = () => {
+      show();
+      if (source.readyState === EventSource.CLOSED) retry(address);
+    };
     source.onmessage = event => {
-      const rows = [...parse(event.data).querySelectorAll('li')];
+      const message = parse(event.data);
+      if (message.querySelector('[data-sign-in]')) location.reload();
+      if (leavesForOtherUser(message)) return source.close();
       let between = position - 0.5; // the place of a note
-      for (const row of rows) {
+      for (const row of message.querySelectorAll('li')) {
         const revision = Number(row.querySelector('[data-revision]')?.dataset.revision);
         if (revision) between = revision + 0.5;
         Object.assign(row.dataset, { place: revision || between, filter: wanted });
+        insert(row);
       }
       position = Number(event.lastEventId) || position;
       if (!wanted) resume = position;
-      held = [...held, ...rows].slice(-maxRows);
-      if (held.at(-1)?.hasAttribute('data-sign-in')) location.reload();
       show();
     };
   };
   connect();
   pause.onclick = () => {
-    isPaused = !isPaused;
+    pausedAt = pausedAt < Infinity ? Infinity : Math.max(position, resume) - 0.5;
     [pause.textContent, pause.dataset.other] = [pause.dataset.other, pause.textContent];
     show();
   };
   filter.oninput = () => {
-    [...live.children].forEach(hide);
-    clearTimeout(typing);
-    typing = setTimeout(connect, 300);
+    show();
+    clearTimeout(connecting);
+    connecting = setTimeout(connect, 300);
   };
 }

@@ -93,6 +93,13 @@ func (s *session) connection(connect ConnectFunc) (c Cluster, signedIn bool, err
 	return s.cluster, s.signedIn, err
 }
 
+// hasConnection reports whether c is still the connection of the session.
+func (s *session) hasConnection(c Cluster) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.cluster == c
+}
+
 // sessions are the sessions of a console. The zero value has none.
 type sessions struct {
 	mu       sync.Mutex

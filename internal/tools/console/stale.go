@@ -54,6 +54,21 @@ func (m *outageMemory) record(isConfirmed bool) {
 	}
 }
 
+// isConfirmed reports whether the cluster answers a linearizable read in time. A refusal counts as
+// an answer. The read is that of the members, which every user may make.
+func isConfirmed(ctx context.Context, c Cluster, timeout time.Duration) bool {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	_, err := c.API().MemberList(ctx)
+	return err == nil || (ctx.Err() == nil && !rpcerr.IsUnavailable(err))
+}
+
+// confirm marks the page as stale unless the cluster has a majority.
+func (r *reader) confirm(ctx context.Context) {
+	r.isStale = !isConfirmed(ctx, r.cluster, r.outage.chooseTimeout())
+	r.outage.record(!r.isStale)
+}
+
 // staleKV reads keys for a page that changes nothing. If the cluster does not confirm a read, it
 // reads the data of one member, and marks the page as possibly stale.
 type staleKV struct {

@@ -180,7 +180,15 @@ func TestLiveDeadline(t *testing.T) {
 type quietCluster struct{ Cluster }
 
 func (quietCluster) API() *clientv3.Client {
-	return &clientv3.Client{KV: emptyKV{}, Watcher: quietWatcher{}}
+	return &clientv3.Client{KV: emptyKV{}, Watcher: quietWatcher{}, Cluster: answeringMembers{}}
+}
+
+func (quietCluster) CheckConnection(context.Context) error { return nil }
+
+type answeringMembers struct{ clientv3.Cluster }
+
+func (answeringMembers) MemberList(context.Context, ...clientv3.OpOption) (*clientv3.MemberListResponse, error) {
+	return &clientv3.MemberListResponse{}, nil
 }
 
 type emptyKV struct{ clientv3.KV }
@@ -216,12 +224,14 @@ func TestQuietLiveView(t *testing.T) {
 
 // busyCluster is a cluster whose watches have the responses of a channel.
 type busyCluster struct {
-	Cluster
+	quietCluster
 	clientv3.Watcher
 	changes chan clientv3.WatchResponse
 }
 
-func (c busyCluster) API() *clientv3.Client { return &clientv3.Client{KV: emptyKV{}, Watcher: c} }
+func (c busyCluster) API() *clientv3.Client {
+	return &clientv3.Client{KV: emptyKV{}, Watcher: c, Cluster: answeringMembers{}}
+}
 
 func (busyCluster) Close() error { return nil }
 

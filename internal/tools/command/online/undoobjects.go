@@ -293,7 +293,7 @@ func (a advisor) explainNotFound(err error) error {
 	}
 	if !e.BackupBegins.IsZero() {
 		fmt.Fprintf(&b, "\nIts continuous backup reaches back to %s.",
-			e.BackupBegins.Local().Format("2006-01-02 15:04:05 MST"))
+			when.Format(e.BackupBegins))
 	}
 	switch {
 	case e.HasReadArchive:

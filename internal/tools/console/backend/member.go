@@ -32,7 +32,7 @@ func NewMemberConsole(m *host.Member) host.Console {
 			// that the pages can show that user. This causes no login, which needs a password too.
 			client.Username = b.User()
 		}
-		return &session{Connection: client, known: new(knownMembers)}, nil
+		return newSession(client, new(knownMembers)), nil
 	}
 	return console.New(console.Config{
 		Connect: connect, ClusterName: m.ClusterName, Member: m, Hosts: m.Hosts, IsReadOnly: m.IsReadOnly,

@@ -39,7 +39,7 @@ func (c *session) ReadRole(ctx context.Context) site.Role {
 		return c.role.role
 	}
 
-	members, err := remote.NewClient(c.Access)
+	members, err := remote.NewClient(c.route.Load().access)
 	if err != nil {
 		return ""
 	}

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -37,9 +38,26 @@ type session struct {
 	userClient *remote.Client // has the token of the user; nil until the first login
 	loggedIn   time.Time      // the time of the last successful login in openMembers
 
+	// route replaces Access and Members of the connection, which have only the operator's
+	// endpoints.
+	route atomic.Pointer[route]
+
 	known     *knownMembers
 	untrusted untrustedMembers
 	role      knownRole
+}
+
+// route has the members that a session asks.
+type route struct {
+	access  *remote.Access
+	members past.Members // without a login
+}
+
+// newSession returns a session that asks the endpoints of its connection.
+func newSession(client *past.Connection, known *knownMembers) *session {
+	c := &session{Connection: client, known: known}
+	c.route.Store(&route{client.Access, client.Members})
+	return c
 }
 
 // tokenLifetime is how long the console uses a token for the HTTP pages of members. A login costs a
@@ -72,12 +90,29 @@ func explainEndpoints(err error) error {
 	return err
 }
 
-// CheckConnection implements console.Cluster.
+// CheckConnection implements console.Cluster. If no endpoint answers, the session also uses the
+// other known members from then on.
 func (c *session) CheckConnection(ctx context.Context) error {
 	if c.Access.Browser != nil { // the connection is in memory
 		return nil
 	}
-	return explainEndpoints(c.Access.CheckConnection(ctx, c.ActiveConnection()))
+	used := c.route.Load().access
+	err := used.CheckConnection(ctx, c.ActiveConnection())
+	wider := c.Access.WithFallbacks(c.known.listFallbacks())
+	if err == nil || slices.Equal(wider.Endpoints, used.Endpoints) {
+		return explainEndpoints(err)
+	}
+
+	members, err := remote.NewClient(wider.WithoutUser())
+	if err != nil {
+		return err
+	}
+	c.route.Store(&route{wider, past.MembersOf(members)})
+	c.SetEndpoints(wider.GRPCEndpoints()...)
+	c.mu.Lock()
+	c.loggedIn = time.Time{} // the client of that login has the old URLs
+	c.mu.Unlock()
+	return explainEndpoints(wider.CheckConnection(ctx, c.ActiveConnection()))
 }
 
 // openMembers returns a client for the HTTP pages of members, with the rights of the user. It logs
@@ -155,7 +190,7 @@ func fetchAsAdmin[T any](c *session, fetch func(*remote.Client) (T, error)) (pag
 
 // userAccess returns the access of the user, with the short timeout that "status" has for a login.
 func (c *session) userAccess() *remote.Access {
-	a := *c.Access
+	a := *c.route.Load().access
 	a.Timeout = remote.LoginTimeout
 	if c.Password != "" || a.Browser != nil { // otherwise the name is from the flags' certificate or token
 		a.User, a.Password = c.Username, c.Password
@@ -163,16 +198,9 @@ func (c *session) userAccess() *remote.Access {
 	return &a
 }
 
-// FindTimes implements console.Cluster. It rounds the times up, so that the state at a displayed
-// time includes its revision.
+// FindTimes implements console.Cluster.
 func (c *session) FindTimes(ctx context.Context, revisions []int64) map[int64]time.Time {
-	times := c.Members.FindTimes(ctx, revisions)
-	for revision, written := range times {
-		if !written.IsZero() {
-			times[revision] = past.NextSecond(written)
-		}
-	}
-	return times
+	return c.route.Load().members.FindTimes(ctx, revisions)
 }
 
 // FindOrigins implements console.Cluster. It returns the time and the user of each revision's
@@ -291,7 +319,7 @@ const maxArgument = 128 << 10
 // Command implements console.Cluster. It returns the command line that runs "dolmen" with words and
 // arguments against this cluster, or "" if no command line can carry these arguments.
 func (c *session) Command(words string, arguments ...string) string {
-	a := *c.Access
+	a := *c.route.Load().access
 	if strings.HasPrefix(words, "ctl ") { // it speaks only gRPC
 		a.Endpoints = a.GRPCEndpoints()
 	}

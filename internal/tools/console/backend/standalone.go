@@ -34,7 +34,12 @@ func (c *Standalone) Connect(_ *host.Browser, name, password string) (console.Cl
 	}
 	a.WithoutGRPC = a.FindWithoutGRPC(context.Background())
 	if a.User != "" { // a login at a wrong endpoint would only time out
-		if err := a.CheckEndpoints(context.Background()); err != nil {
+		err := a.CheckEndpoints(context.Background())
+		if wider := a.WithFallbacks(c.known.listFallbacks()); err != nil && len(wider.Endpoints) > len(a.Endpoints) {
+			a = *wider
+			err = a.CheckEndpoints(context.Background())
+		}
+		if err != nil {
 			return nil, explainEndpoints(err)
 		}
 	}
@@ -50,9 +55,9 @@ func (c *Standalone) Connect(_ *host.Browser, name, password string) (console.Cl
 		// The pages need the name to read the user's roles. It causes no login without a password.
 		client.Username = a.FindImpliedUser()
 	}
-	return &session{
-		Connection: client, tlsFlags: c.TLSFlags, archive: c.Archive, archiveFlags: c.ArchiveFlags, known: &c.known,
-	}, nil
+	s := newSession(client, &c.known)
+	s.tlsFlags, s.archive, s.archiveFlags = c.TLSFlags, c.Archive, c.ArchiveFlags
+	return s, nil
 }
 
 // Survey implements console.Config.Survey: it asks all members for their health, as "status" does.
