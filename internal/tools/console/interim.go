@@ -54,19 +54,26 @@ type lastDeletions map[string]int64
 // Matches implements revert.Filter.
 func (d lastDeletions) Matches(key []byte) bool { return d[string(key)] != 0 }
 
+// interimSearch is the result of findInterim.
+type interimSearch struct {
+	found       lastDeletions
+	isCompacted bool  // the beginning of the period is compacted
+	stopped     error // why the search has ended early, or nil
+}
+
 // findInterim returns the selected keys that were deleted after the revision since, and do not
 // exist at the revision preview. It leaves out the differing keys, which existed at since. The list
 // and the restore both use it, so they agree.
 //
-// isIncomplete is true if the search has ended early, as it does after searchTime, or if a part of
-// the history is compacted.
+// A compaction only hides keys. But if the search stops early, as it does after searchTime, the
+// last deletion of a key may be missing too.
 func (r *reader) findInterim(
 	ctx context.Context, s selection, since, preview int64, differing keySet, searchTime time.Duration,
-) (found lastDeletions, isIncomplete bool, err error) {
+) (search interimSearch, err error) {
 	// The value before a deletion is gone if that revision is compacted.
 	oldest, err := r.findOldest(ctx, s)
 	if err != nil {
-		return nil, true, err
+		return search, err
 	}
 
 	found, nameBytes := lastDeletions{}, 0
@@ -84,12 +91,12 @@ func (r *reader) findInterim(
 		return nil
 	}
 
-	isIncomplete = oldest.Revision > since
+	search = interimSearch{found: found, isCompacted: oldest.Revision > since}
 	if first := max(since, oldest.Revision) + 1; first <= preview {
 		searchCtx, cancel := context.WithTimeout(ctx, searchTime)
 		defer cancel()
 		compacted, err := r.bulkClient().ReadDeletions(searchCtx, s.keys(), first, preview, add)
-		isIncomplete = isIncomplete || err != nil || compacted > 0
+		search.isCompacted, search.stopped = search.isCompacted || compacted > 0, err
 	}
 
 	exists := func(key string) clientv3.Op {
@@ -99,7 +106,7 @@ func (r *reader) findInterim(
 		delete(found, string(kv.Key))
 		return nil
 	})
-	return found, isIncomplete, err
+	return search, err
 }
 
 // readEach sends a read for each key, some at a time, and calls fn for the results in key order.
@@ -134,13 +141,14 @@ func (r *reader) readEach(
 func (r *reader) listInterim(
 	ctx context.Context, s selection, stateName string, u past.Undo, differing keySet,
 ) interimDeletions {
-	found, isIncomplete, err := r.findInterim(ctx, s, u.Target.Revision, u.Preview, differing, interimTime)
+	search, err := r.findInterim(ctx, s, u.Target.Revision, u.Preview, differing, interimTime)
 	if err != nil {
 		return interimDeletions{IsIncomplete: true}
 	}
 
+	found := search.found
 	d := interimDeletions{
-		Count: len(found), IsIncomplete: isIncomplete,
+		Count: len(found), IsIncomplete: search.isCompacted || search.stopped != nil,
 		Restore: r.addressOf(s, "changed", "since", stateName, "interim", "yes"),
 	}
 	for _, key := range slices.Sorted(maps.Keys(found))[:min(len(found), planRows)] {
@@ -161,11 +169,12 @@ func (r *reader) narrowToInterim(ctx context.Context, s selection, u past.Undo) 
 	if err = errors.Join(err, u.Close()); err != nil {
 		return values, err
 	}
-	found, _, err := r.findInterim(ctx, s, u.Target.Revision, u.Preview, differing, bulkTimeout)
-	if err != nil {
+	search, err := r.findInterim(ctx, s, u.Target.Revision, u.Preview, differing, bulkTimeout)
+	if err = cmp.Or(err, search.stopped); err != nil {
 		return values, err
 	}
 
+	found := search.found
 	limits = plan{}
 	lastValue := func(key string) clientv3.Op { return clientv3.OpGet(key, clientv3.WithRev(found[key]-1)) }
 	err = r.readEach(ctx, found, valueBatch, lastValue, func(kv *mvccpb.KeyValue) error {

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
@@ -42,15 +43,23 @@ func TestOutage(t *testing.T) {
 	require.Equal(t, []string{"m0", "m1", "m2"}, findAll(page, `</svg><b>(\w+)</b>`))
 	require.Contains(t, alice.get(http.StatusOK, "keys"), "Your roles let you read")
 
+	lease, err := c.Grant(t.Context(), 3600)
+	require.NoError(t, err)
+	_, err = c.Put(t.Context(), "/app/leased", "", clientv3.WithLease(lease.ID))
+	require.NoError(t, err)
+	_, err = c.Put(t.Context(), "/other/leased", "", clientv3.WithLease(lease.ID))
+	require.NoError(t, err)
+
 	require.NoError(t, members[2].Stop(t.Context()))
 	page = root.awaitHealth("warning", "1 of 3 members down")
 	require.Equal(t, []string{"m2"}, findAll(page, `(?s)<li class="critical">.*?<b>(\w+)</b>`))
 
 	require.NoError(t, members[1].Stop(t.Context()))
 	require.Contains(t, root.awaitHealth("critical", "No majority"), "Voters that answer: 1 of 3.")
+	require.Contains(t, alice.get(http.StatusOK, "leases"), "Leases in all: 1")
 	for address, shows := range map[string]string{
 		"keys": "Your roles let you read", "key?key=/app/a": "value of alice", "versions?key=/app/a": "value of alice",
-		"search?text=value": "/app/a",
+		"search?text=value": "/app/a", "leases": "/app/leased",
 	} {
 		page := alice.get(http.StatusOK, address)
 		require.Contains(t, page, shows, address)
