@@ -14,6 +14,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
 )
@@ -333,7 +334,7 @@ func (r *reader) deletesAll(ctx context.Context, s selection, p *plan, preview i
 	if s.Name != "" || p.Deletions == 0 || r.number("until") > 0 {
 		return false, nil
 	}
-	all, err := r.cluster.API().Get(ctx, firstKey, clientv3.WithFromKey(), clientv3.WithCountOnly(),
+	all, err := r.cluster.API().Get(ctx, folders.FirstKey, clientv3.WithFromKey(), clientv3.WithCountOnly(),
 		clientv3.WithRev(preview))
 	if err != nil {
 		return false, err

@@ -14,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 )
 
 // Status is the output of "dolmen status".
@@ -163,7 +164,7 @@ func (r *reader) describeRequests(all []telemetry.RequestStats) (rows []notableR
 		key, end := cmp.Or(string(s.KeyBytes), s.Key), cmp.Or(string(s.EndBytes), s.End)
 		row := notableRow{s, "-"}
 		if key != "" || end != "" {
-			row.Name = r.describeRange(parseRange(key, end)).Text
+			row.Name = r.describeRange(folders.ParseRange(key, end)).Text
 		}
 		rows = append(rows, row)
 	}
@@ -365,10 +366,10 @@ func (r *reader) describePermissions(role string, granted []*authpb.Permission, 
 		authpb.READWRITE: r.say("read and write"),
 	}
 	if role == rootRole {
-		return []permission{{access[authpb.READWRITE], r.describeRange(keyRange{})}}
+		return []permission{{access[authpb.READWRITE], r.describeRange(folders.Range{})}}
 	}
 	for _, p := range granted {
-		keys := r.describeRange(parseRange(string(p.Key), string(p.RangeEnd)))
+		keys := r.describeRange(folders.ParseRange(string(p.Key), string(p.RangeEnd)))
 		if areOwn && p.PermType == authpb.WRITE { // the user may not read the keys
 			keys.Address = ""
 		}

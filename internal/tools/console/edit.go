@@ -15,6 +15,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/diff"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 )
 
 // editPage is the body of the pages that change a value: first the form with the value, and then
@@ -161,7 +162,7 @@ func (r *reader) readEditVersions(
 // mayWrite reads the roles, because a transaction that tests the permission would be audited as a
 // write. These reads go through the cluster's log, so callers check their other conditions first.
 func (r *reader) mayWrite(ctx context.Context, key string) bool {
-	return r.mayWriteRange(ctx, parseRange(key, ""))
+	return r.mayWriteRange(ctx, folders.ParseRange(key, ""))
 }
 
 // mayWriteRange reports whether the console should offer to change the keys in wanted. It should if
@@ -170,7 +171,7 @@ func (r *reader) mayWrite(ctx context.Context, key string) bool {
 //
 // The result is always false in a read-only console, and on a stale page (one that was read while
 // the cluster did not confirm reads).
-func (r *reader) mayWriteRange(ctx context.Context, wanted keyRange) bool {
+func (r *reader) mayWriteRange(ctx context.Context, wanted folders.Range) bool {
 	if r.isReadOnly || r.isStale {
 		return false
 	}
@@ -178,8 +179,8 @@ func (r *reader) mayWriteRange(ctx context.Context, wanted keyRange) bool {
 	if c.Username == "" { // the roles are unknown
 		return true
 	}
-	ranges, err := readAllowedRanges(ctx, c, authpb.WRITE)
-	coversWanted := func(keys keyRange) bool { return keys.intersect(wanted) == wanted }
+	ranges, err := folders.ReadAllowedRanges(ctx, c, c.Username, authpb.WRITE)
+	coversWanted := func(keys folders.Range) bool { return keys.Intersect(wanted) == wanted }
 	if err != nil || slices.ContainsFunc(ranges, coversWanted) {
 		return true
 	}

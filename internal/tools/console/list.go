@@ -11,6 +11,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 )
 
 // keysPage is the body of a page with entries.
@@ -58,11 +59,11 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 		// A member of etcd counts all keys up to the end of a requested range, so a short range is
 		// faster. The keys of this page probably all begin with guessedPrefix, whose length the
 		// previous page has put into its link as "shared" (see guessShared). So the first requests
-		// end at t.split, after the keys with guessedPrefix. If these keys do not fill the page,
-		// further requests continue from t.split.
+		// end at t.Split, after the keys with guessedPrefix. If these keys do not fill the page,
+		// further requests continue from t.Split.
 		guessedLength := min(r.number("shared"), int64(len(from)))
 		guessedPrefix := from[:guessedLength]
-		t.split = withPrefix(guessedPrefix).End
+		t.Split = folders.WithPrefix(guessedPrefix).End
 		entries, next, err = t.listPage(ctx, prefix, from)
 		return err
 	})
@@ -196,10 +197,10 @@ func (r *reader) describeValue(one *row, kv *mvccpb.KeyValue) {
 // offerFolderActions adds to body the addresses of the pages that read or change the keys with a
 // prefix, as far as the user may use them.
 func (r *reader) offerFolderActions(ctx context.Context, body *keysPage, t *tree, prefix string) {
-	if t.allows(prefix) {
+	if t.Allows(prefix) {
 		body.Versions = r.address("versions", "key", prefix)
 	}
-	if len(t.below(prefix)) == 0 {
+	if len(t.Below(prefix)) == 0 {
 		return
 	}
 	body.Live, body.Size = r.address("live", "prefix", prefix), r.address("size", "prefix", prefix)
@@ -213,7 +214,7 @@ func (r *reader) offerFolderActions(ctx context.Context, body *keysPage, t *tree
 	body.Changed, body.Export = r.address("changed", "prefix", prefix), r.address("export", "prefix", prefix)
 
 	// mayWriteRange reads the user's roles through the raft log, so a part of a page skips it.
-	if r.isPart || !r.mayWriteRange(ctx, withPrefix(prefix)) {
+	if r.isPart || !r.mayWriteRange(ctx, folders.WithPrefix(prefix)) {
 		return
 	}
 	body.New, body.Import = r.address("new", "prefix", prefix), r.address("import", "prefix", prefix)
@@ -226,7 +227,7 @@ func (r *reader) offerFolderActions(ctx context.Context, body *keysPage, t *tree
 func (r *reader) listCommand(prefix, from string) string {
 	const flags = " --keys-only --limit=100"
 	from = strings.TrimRight(from, "\x00") // no command line can have this byte, so the list begins one key earlier
-	switch end := withPrefix(prefix).End; {
+	switch end := folders.WithPrefix(prefix).End; {
 	case from <= prefix:
 		return r.cluster.Command("ctl get --prefix"+flags, prefix)
 	case end == "":

@@ -23,6 +23,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 )
 
 // livePage is the body of a page that shows events as they happen.
@@ -60,7 +61,7 @@ func (r *reader) readLive(ctx context.Context) (page, error) {
 // tests the permission with a read.
 func (r *reader) findWatchable(ctx context.Context, prefix string) (t *tree, revision int64, err error) {
 	t, err = r.readTree(ctx, func(t *tree) error {
-		ranges := t.below(prefix)
+		ranges := t.Below(prefix)
 		if len(ranges) == 0 {
 			return rpctypes.ErrPermissionDenied
 		}
@@ -69,13 +70,13 @@ func (r *reader) findWatchable(ctx context.Context, prefix string) (t *tree, rev
 		// In the first call, the only range is the whole prefix. If that is denied, the second call
 		// gets the ranges that the user's roles allow, so any of them will do to get the revision.
 		//
-		// An empty End means no upper bound, which etcd's API writes as firstKey.
-		probe := clientv3.OpGet(ranges[0].Start, clientv3.WithRange(cmp.Or(ranges[0].End, firstKey)),
+		// An empty End means no upper bound, which etcd's API writes as folders.FirstKey.
+		probe := clientv3.OpGet(ranges[0].Start, clientv3.WithRange(cmp.Or(ranges[0].End, folders.FirstKey)),
 			clientv3.WithCountOnly())
 
 		// A transaction without conditions never runs its else branch. So members check the
 		// permission for the probe, but count no keys.
-		res, err := t.client.Do(ctx, clientv3.OpTxn(nil, nil, []clientv3.Op{probe}))
+		res, err := t.Client.Do(ctx, clientv3.OpTxn(nil, nil, []clientv3.Op{probe}))
 		if err == nil {
 			revision = res.Txn().Header.Revision
 		}
@@ -213,13 +214,13 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 
 	// Open a watch for each range that the user may read. The loop waits until each has begun,
 	// because the first message of streamEvents tells the browser that all have.
-	for _, keys := range watchable.below(prefix) {
+	for _, keys := range watchable.Below(prefix) {
 		begun := make(chan struct{})
 		signalBegun := sync.OnceFunc(func() { close(begun) }) // collect may call watch several times
 		watch := func(ctx context.Context, from int64) clientv3.WatchChan {
 			defer signalBegun()
-			// An empty End means no upper bound, which etcd's API writes as firstKey.
-			return c.API().Watch(ctx, keys.Start, clientv3.WithRange(cmp.Or(keys.End, firstKey)),
+			// An empty End means no upper bound, which etcd's API writes as folders.FirstKey.
+			return c.API().Watch(ctx, keys.Start, clientv3.WithRange(cmp.Or(keys.End, folders.FirstKey)),
 				clientv3.WithRev(from))
 		}
 		watches.Go(func() { changes.collect(ctx, max(from, earliest), watch) })

@@ -11,6 +11,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 )
 
 const (
@@ -61,7 +62,7 @@ func (r *reader) expandKey(ctx context.Context) error {
 
 	// Read the first keys with this beginning. The argument "" starts at the first key of the
 	// range.
-	res, err := withPrefix(r.query.Get("key")).get(ctx, r.keys(), "", clientv3.WithKeysOnly(),
+	res, err := folders.WithPrefix(r.query.Get("key")).Get(ctx, r.keys(), "", clientv3.WithKeysOnly(),
 		clientv3.WithLimit(maxCandidates))
 	if err != nil {
 		return err

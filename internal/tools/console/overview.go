@@ -12,6 +12,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 )
 
 // firstPage is the page with which a console opens.
@@ -94,7 +95,7 @@ func (r *reader) readOverview(ctx context.Context) (page, error) {
 		// Try a read. If the cluster demands a user, return its error, for which servePage shows
 		// the sign-in form. After any other result, show the overview with the details it has.
 		// The read is serializable, because a standby may lack its source.
-		_, err := r.cluster.API().Get(ctx, firstKey, clientv3.WithCountOnly(), clientv3.WithSerializable())
+		_, err := r.cluster.API().Get(ctx, folders.FirstKey, clientv3.WithCountOnly(), clientv3.WithSerializable())
 		if needsSignIn(err) {
 			return page{}, err
 		}

@@ -20,6 +20,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/state/site"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 )
 
 // page is the data of a template.
@@ -293,7 +294,7 @@ func (r *reader) describeLimits(t *tree) (all []link) {
 	if !t.isLimited {
 		return nil
 	}
-	for _, one := range t.ranges {
+	for _, one := range t.Ranges {
 		all = append(all, r.describeRange(one))
 	}
 	if all == nil {
@@ -303,14 +304,14 @@ func (r *reader) describeLimits(t *tree) (all []link) {
 }
 
 // describeRange returns the name of a range. Keys and prefixes have an address.
-func (r *reader) describeRange(keys keyRange) link {
+func (r *reader) describeRange(keys folders.Range) link {
 	start := quoteName(keys.Start)
 	switch {
-	case keys.Start <= firstKey && keys.End == "":
+	case keys.Start <= folders.FirstKey && keys.End == "":
 		return link{Text: r.say("all keys"), Address: r.address("keys")}
 	case keys.End == keys.Start+"\x00":
 		return link{Text: start, Address: r.address("key", "key", keys.Start)}
-	case keys == withPrefix(keys.Start):
+	case keys == folders.WithPrefix(keys.Start):
 		return link{Text: start + "*", Address: r.address("keys", "prefix", keys.Start)}
 	case keys.End == "":
 		return link{Text: r.say("%s to the last key", start)}

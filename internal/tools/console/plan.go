@@ -11,6 +11,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/diff"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/transfer"
 )
@@ -60,7 +61,7 @@ func (s selection) keys() revert.Keys {
 	return revert.WithPrefix(s.Name)
 }
 
-func (s selection) keyRange() keyRange { return parseRange(s.keys().Start, s.keys().End) }
+func (s selection) keyRange() folders.Range { return folders.ParseRange(s.keys().Start, s.keys().End) }
 
 // addressOf is reader.address for a page about selected keys.
 func (r *reader) addressOf(s selection, page string, pairs ...string) string {

@@ -9,6 +9,8 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 )
 
 const (
@@ -67,8 +69,8 @@ func (s *scan) endsPage() bool {
 // run visits the keys that begin with a prefix, and reports whether it has reached their end.
 func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, err error) {
 	s.until = time.Now().Add(scanTime)
-	for _, keys := range t.below(prefix) {
-		if isRangeDone, err := s.runRange(ctx, t.client, keys); err != nil || !isRangeDone {
+	for _, keys := range t.Below(prefix) {
+		if isRangeDone, err := s.runRange(ctx, t.Client, keys); err != nil || !isRangeDone {
 			return false, err
 		}
 	}
@@ -82,11 +84,11 @@ func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, er
 // A request for a large range is slow in etcd, which counts all its keys whatever the limit. So
 // each request covers only a window: the keys that begin with the first s.shared bytes of s.from.
 // runRange narrows the window after a full response, and widens it after a nearly empty one.
-func (s *scan) runRange(ctx context.Context, c clientv3.KV, keys keyRange) (isDone bool, err error) {
+func (s *scan) runRange(ctx context.Context, c clientv3.KV, keys folders.Range) (isDone bool, err error) {
 	// A window with few keys makes the prefix of the next window shorter by shortenBy bytes. This
 	// number doubles each time, so that the scan crosses sparse keys quickly.
 	shortenBy := 1
-	for !keys.endsBefore(s.from) {
+	for !keys.EndsBefore(s.from) {
 		if s.endsPage() {
 			return false, nil
 		}
@@ -94,9 +96,9 @@ func (s *scan) runRange(ctx context.Context, c clientv3.KV, keys keyRange) (isDo
 		// List the names in the window, from the first unvisited key on.
 		from := max(s.from, keys.Start)
 		windowPrefix := from[:min(s.shared, len(from))]
-		window := keys.intersect(withPrefix(windowPrefix))
+		window := keys.Intersect(folders.WithPrefix(windowPrefix))
 		s.pause()
-		res, err := window.get(ctx, c, from, clientv3.WithKeysOnly(), clientv3.WithLimit(scanNames))
+		res, err := window.Get(ctx, c, from, clientv3.WithKeysOnly(), clientv3.WithLimit(scanNames))
 		if err != nil {
 			return false, err
 		}
@@ -197,7 +199,7 @@ func (s *scan) readValues(
 	wanted := names[:min(s.values, len(names))]
 	end = keyAfter(wanted[len(wanted)-1])
 	s.pause()
-	res, err := keyRange{s.from, end}.get(ctx, c, "", clientv3.WithLimit(int64(s.values)))
+	res, err := folders.Range{Start: s.from, End: end}.Get(ctx, c, "", clientv3.WithLimit(int64(s.values)))
 	if err != nil {
 		return nil, "", err
 	}
@@ -251,7 +253,7 @@ func (r *reader) continueScan(ctx context.Context, s *scan) (p progress, err err
 		case err != nil || p.IsDone: // no total is needed
 		case p.Total > 0: // an earlier page has counted the keys
 		case t.isLimited: // the readable keys may be in several ranges; s.counted covers only one
-			p.Total, err = t.count(ctx, prefix)
+			p.Total, err = t.Count(ctx, prefix)
 		default: // the first request of the first page has covered the whole prefix, and counted it
 			p.Total = s.counted
 		}

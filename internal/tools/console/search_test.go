@@ -15,6 +15,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 )
 
 // countingKV has sorted keys, and adds up how many keys a member of etcd would count for the
@@ -32,7 +33,7 @@ func (c *countingKV) Get(_ context.Context, key string, options ...clientv3.OpOp
 	op := clientv3.OpGet(key, options...)
 	first, _ := slices.BinarySearch(c.keys, key)
 	end, _ := slices.BinarySearch(c.keys, string(op.RangeBytes()))
-	if string(op.RangeBytes()) == firstKey {
+	if string(op.RangeBytes()) == folders.FirstKey {
 		end = len(c.keys)
 	}
 	c.counted, c.requests = c.counted+end-first, c.requests+1
@@ -71,7 +72,7 @@ func TestScanIsLinear(t *testing.T) {
 		for s, isDone := (&scan{}), false; !isDone; {
 			var err error
 			s = &scan{visit: visit, from: s.from, shared: s.shared} // all that the address of the next page has
-			isDone, err = s.run(t.Context(), &tree{client: c, ranges: []keyRange{{}}}, "")
+			isDone, err = s.run(t.Context(), &tree{Tree: folders.Tree{Client: c, Ranges: []folders.Range{{}}}}, "")
 			require.NoError(t, err)
 		}
 		require.True(t, slices.Equal(c.keys, visited), name)
@@ -92,7 +93,7 @@ func TestScanPauses(t *testing.T) {
 				}
 				s, began := &scan{withValues: withValues, visit: func(*mvccpb.KeyValue) bool { return false }},
 					time.Now()
-				isDone, err := s.run(t.Context(), &tree{client: b, ranges: []keyRange{{}}}, "")
+				isDone, err := s.run(t.Context(), &tree{Tree: folders.Tree{Client: b, Ranges: []folders.Range{{}}}}, "")
 				require.NoError(t, err)
 				require.False(t, isDone)
 				require.InDelta(t, busyShare, float64(b.requests)*takes.Seconds()/time.Since(began).Seconds(), 0.05)

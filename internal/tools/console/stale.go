@@ -10,6 +10,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 )
 
 const (
@@ -28,7 +29,7 @@ type outageMemory struct {
 	// readable has the ranges that the user could read last. Reading roles needs a majority. The
 	// member still checks each request, so outdated ranges reveal nothing.
 	user     string
-	readable []keyRange
+	readable []folders.Range
 }
 
 // chooseTimeout returns how long to wait for a linearizable read.
@@ -106,7 +107,7 @@ func (kv staleKV) Get(ctx context.Context, key string, options ...clientv3.OpOpt
 // findReadable returns the key ranges that the user may read, and remembers them for an outage.
 // Reading roles needs a majority. So if the page is marked as stale, findReadable returns the
 // remembered ranges, or ErrPermissionDenied if they belong to another user.
-func (r *reader) findReadable(ctx context.Context) ([]keyRange, error) {
+func (r *reader) findReadable(ctx context.Context) ([]folders.Range, error) {
 	client, memory := r.cluster.API(), r.outage
 	if r.isStale {
 		memory.mu.Lock()
@@ -117,7 +118,7 @@ func (r *reader) findReadable(ctx context.Context) ([]keyRange, error) {
 		return memory.readable, nil
 	}
 
-	ranges, err := readAllowedRanges(ctx, client, authpb.READ)
+	ranges, err := folders.ReadAllowedRanges(ctx, client, client.Username, authpb.READ)
 	if err == nil {
 		memory.mu.Lock()
 		defer memory.mu.Unlock()

@@ -20,24 +20,17 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/server/host"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 )
 
-func TestRanges(t *testing.T) {
-	require.Equal(t, []keyRange{{"a", "a\x00"}, {"b", "f"}, {"x", ""}}, joinRanges([]keyRange{
-		parseRange("x", "\x00"), parseRange("c", "d"), parseRange("a", ""), parseRange("b", "d"), parseRange("d", "f"),
-		parseRange("y", "z"),
-	}))
-	require.Equal(t, keyRange{"b", "c"}, keyRange{"b", ""}.intersect(keyRange{"a", "c"}))
-	require.True(t, keyRange{"d", ""}.intersect(keyRange{"a", "c"}).endsBefore("d"))
-	require.Equal(t, keyRange{"\xff", ""}, withPrefix("\xff"))
-	require.Equal(t, keyRange{firstKey, ""}, withPrefix(""))
+func TestDescribeRange(t *testing.T) {
 	r := newReader(nil, nil, english)
-	for keys, want := range map[keyRange]string{
-		withPrefix(""):      "all keys",
-		withPrefix("a\n"):   `"a\n"*`,
-		parseRange("a", ""): "a",
-		{"a", "c"}:          "a to c",
-		{"a", ""}:           "a to the last key",
+	for keys, want := range map[folders.Range]string{
+		folders.WithPrefix(""):      "all keys",
+		folders.WithPrefix("a\n"):   `"a\n"*`,
+		folders.ParseRange("a", ""): "a",
+		{Start: "a", End: "c"}:      "a to c",
+		{Start: "a"}:                "a to the last key",
 	} {
 		require.Equal(t, want, r.describeRange(keys).Text)
 	}
@@ -50,7 +43,7 @@ func TestTreeOfFolders(t *testing.T) {
 	c, err := clientv3.New(clientv3.Config{Endpoints: m.Endpoints()})
 	require.NoError(t, err)
 	defer func() { require.NoError(t, c.Close()) }()
-	for i := range 3 * requestKeys {
+	for i := range 3 * folders.RequestKeys {
 		_, err := c.Put(t.Context(), fmt.Sprintf("/a/b/many/%03d", i), "")
 		require.NoError(t, err)
 	}
@@ -59,7 +52,7 @@ func TestTreeOfFolders(t *testing.T) {
 		require.NoError(t, err)
 	}
 	list := func(until time.Time, prefix, from, separator string, most int) (names []string, next string) {
-		all := &tree{client: c, ranges: []keyRange{{}}, separator: separator, until: until}
+		all := &tree{Tree: folders.Tree{Client: c, Ranges: []folders.Range{{}}, Separator: separator, Until: until}}
 		entries, next, err := all.list(t.Context(), prefix, from, most)
 		if most == 0 {
 			entries, next, err = all.listPage(t.Context(), prefix, from)
@@ -111,7 +104,7 @@ func (countingCluster) Command(string, ...string) string { return "" }
 // TestLargeFolder: if counting a large folder takes long, as in etcd, a page counts it at most
 // once. Further pages in the folder rarely count it at all.
 func TestLargeFolder(t *testing.T) {
-	const large, small = 100_000, 2 * requestKeys
+	const large, small = 100_000, 2 * folders.RequestKeys
 	kv := &countingKV{}
 	for _, folder := range []struct {
 		name string
@@ -140,9 +133,9 @@ func TestLargeFolder(t *testing.T) {
 		})
 		return names, counts
 	}
-	folders := []string{"/r/a/", "/r/b/", "/r/large/", "/r/z/"}
+	inner := []string{"/r/a/", "/r/b/", "/r/large/", "/r/z/"}
 	for _, countTime := range []time.Duration{60 * time.Millisecond, 99 * time.Millisecond, 200 * time.Millisecond} {
-		for prefix, want := range map[string][]string{"": {"/"}, "/": {"/r/"}, "/r/": folders, "/r/l": {"/r/large/"}} {
+		for prefix, want := range map[string][]string{"": {"/"}, "/": {"/r/"}, "/r/": inner, "/r/l": {"/r/large/"}} {
 			names, counts := list(countTime, prefix, 10)
 			require.Equal(t, want, names)
 			require.Equal(t, 1, slices.Max(counts), "%q, %v", prefix, countTime)
@@ -154,7 +147,7 @@ func TestLargeFolder(t *testing.T) {
 		require.Less(t, len(slices.DeleteFunc(counts, func(n int) bool { return n == 0 })), 15, "of 120 pages")
 	}
 	names, counts := list(time.Millisecond, "/r/", 10)
-	require.Equal(t, folders, names)
+	require.Equal(t, inner, names)
 	require.Len(t, counts, 1, "a member that counts quickly fills the page")
 }
 

@@ -16,6 +16,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/undelete"
 )
@@ -277,7 +278,7 @@ func (r *reader) readUndelete(ctx context.Context) (page, error) {
 	if first := found.State.Revision + 1; q.Since == "" {
 		body.Deleted = r.cluster.FindTimes(ctx, []int64{first})[first]
 	}
-	if !found.Plan.IsDone() && r.mayWriteRange(ctx, withPrefix(found.Selection.Registry())) {
+	if !found.Plan.IsDone() && r.mayWriteRange(ctx, folders.WithPrefix(found.Selection.Registry())) {
 		body.Submit = r.undeleteAddress(q, "found", formatNumber(found.State.Revision))
 	}
 	return p, nil
@@ -297,7 +298,7 @@ func (r *reader) undelete(ctx context.Context) (string, error) {
 		return "", err
 	case found.State.Revision != previewed: // as after another deletion
 		return "", errOutdatedPreview
-	case !r.mayWriteRange(ctx, withPrefix(found.Selection.Registry())):
+	case !r.mayWriteRange(ctx, folders.WithPrefix(found.Selection.Registry())):
 		return "", errWriteDenied
 	}
 
