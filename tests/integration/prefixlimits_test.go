@@ -115,10 +115,10 @@ func TestPrefixLimitsWithUsers(t *testing.T) {
 	require.EqualError(t, err, "etcdserver: permission denied")
 	for command, want := range map[string]string{
 		"dolmen status":         "Only administrators may see which",
-		"dolmen top --prefixes": "name an administrator",
+		"dolmen top --prefixes": "prefixes that you may read",
 	} {
 		printed, err := o.run(command + " --user=alice:secret " + endpoint)
-		require.Error(t, err)
+		require.Equal(t, command == "dolmen status", err != nil, printed) // a prefix is full
 		require.Contains(t, printed, want)
 		require.NotContains(t, printed, "/hidden/")
 	}
