@@ -420,3 +420,14 @@ func TestLiveFilter(t *testing.T) {
 	require.NoError(t, err)
 	requireFound("events?filter=needle&from=1", "/later", func() {})
 }
+
+func TestQuestionsNameTheCluster(t *testing.T) {
+	endpoint, c := newCluster(t)
+	put(t, c, "/a", "old") // revision 2
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+	named := `Cluster <span class="name">` + endpoint
+
+	require.Contains(t, b.follow(b.get(http.StatusOK, "key?key=/a"), "Delete"), named)
+	require.Contains(t, b.post(http.StatusOK, "edit", "key", "/a", "value", "new", "revision", "2"), named)
+}

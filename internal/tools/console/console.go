@@ -32,7 +32,8 @@ type ConnectFunc func(b *host.Browser, name, password string) (Cluster, error)
 // Config says which cluster a console shows, and to which browsers.
 type Config struct {
 	Connect ConnectFunc
-	// ClusterName tells a browser that has not signed in which cluster asks for its password.
+	// ClusterName tells a browser that has not signed in which cluster asks for its password. The
+	// pages that ask before a change show it too.
 	ClusterName string
 	// WithoutPassword, if not empty, is a command that opens a console for a user that has no
 	// password. The form to sign in shows it.

@@ -390,7 +390,7 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 		p, written, err = rd.editOrUndo(ctx)
 		p.User = rd.cluster.API().Username
 	}
-	p.CanSignIn, p.Separator = !signedIn, rd.separator
+	p.CanSignIn, p.Separator, p.ClusterName = !signedIn, rd.separator, s.ClusterName
 	s.signOutIfRefused(current, err)
 	err = rd.askForUser(err)
 

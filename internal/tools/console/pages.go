@@ -27,6 +27,7 @@ import (
 type page struct {
 	Title, Error      string // in English; the templates translate them
 	Name              string // of the key or prefix that the page is about
+	ClusterName       string // for the pages that ask before a change
 	Section           string // the page whose link is marked in the header
 	OtherLanguage     link
 	User              string
@@ -127,7 +128,7 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 		// can then still ask each member for its status, without a login.
 		p, err = s.surveyInstead(ctx, rd, err)
 	}
-	p.CanSignIn, p.Separator = !signedIn, rd.separator
+	p.CanSignIn, p.Separator, p.ClusterName = !signedIn, rd.separator, s.ClusterName
 	s.signOutIfRefused(current, err)
 	err = rd.askForUser(err)
 
