@@ -15,7 +15,7 @@ import (
 // on.
 type Range struct{ Start, End string }
 
-// In etcd's API, FirstKey is the lowest key, and the end of a range that includes the last key.
+// FirstKey is the lowest key in etcd's API, and the end of a range that includes the last key.
 const FirstKey = "\x00"
 
 // WithPrefix returns the range of the keys that begin with a prefix.
