@@ -86,13 +86,15 @@ func (s Starter) removeRedundantCopies(ctx context.Context, self uint64, members
 			return err
 		}
 		ask := func(ctx context.Context, url string) (bool, error) { return client.HasCommitted(ctx, url, last) }
-		for hasIt := range askEach(ctx, urls, ask) {
+		reasons := fmt.Errorf("no member has confirmed its last committed entry %d of term %d",
+			last.GetIndex(), last.GetTerm())
+		for hasIt, err := range askEach(ctx, urls, ask) {
 			if hasIt {
 				return datadir.RemoveAside(fsys, dir)
 			}
+			reasons = errors.Join(reasons, err)
 		}
-		return fmt.Errorf("no member has confirmed its last committed entry %d of term %d",
-			last.GetIndex(), last.GetTerm())
+		return reasons
 	}
 
 	for _, dir := range datadir.FindAside(fsys, s.Config.DataDir) {
