@@ -20,8 +20,8 @@ type CertificateCheck struct {
 
 // CertificateChecks returns these settings for both ports of a completed configuration.
 func (c *Config) CertificateChecks() []CertificateCheck {
-	return slices.Concat(
-		c.listChecks(&c.ClientTLS, slices.Concat(c.ListenClientURLs, c.ListenClientHTTPURLs), "client-", "trusted-ca-file"),
+	clientURLs := slices.Concat(c.ListenClientURLs, c.ListenClientHTTPURLs)
+	return slices.Concat(c.listChecks(&c.ClientTLS, clientURLs, "client-", "trusted-ca-file"),
 		c.listChecks(&c.PeerTLS, c.ListenPeerURLs, "peer-", "peer-trusted-ca-file"))
 }
 

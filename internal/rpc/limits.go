@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
@@ -18,6 +19,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/socket"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
+	"github.com/dolmen-io/dolmen/internal/rpc/transport"
 )
 
 // LimitError returns the error of a request that a limit refuses. The text names the limit, for
@@ -38,13 +40,54 @@ func (s *Server) admitRequest(c CallMetadata, now time.Time) error {
 		return nil
 	}
 
-	client := ClientID(c, s.cfg.User)
+	client := s.recallClientID(c, now)
 	most := rate.For(client)
 	if s.cfg.Clients.Requests.Allow(client, now, most) {
 		return nil
 	}
 	s.cfg.Clients.CountRefusal(limit.Requests, client)
 	return rateLimitError(most)
+}
+
+// knownClient is the result of ClientID for the requests of one connection with one token.
+type knownClient struct {
+	token, id string
+	until     time.Time
+}
+
+// recallClientFor is how long a limit may miss that authentication was turned on or off.
+const recallClientFor = time.Second
+
+// recallClientID is ClientID, but identifies the caller of a connection only once in a while. That
+// would otherwise cost a twentieth of a get. Permissions never depend on the result.
+func (s *Server) recallClientID(c CallMetadata, now time.Time) string {
+	call, isDirect := c.(*transport.Call)
+	if !isDirect {
+		return ClientID(c, s.cfg.User)
+	}
+	token, hasToken := Token(call)
+	if known, _ := call.ConnectionMemo().Load().(*knownClient); known != nil && known.token == token &&
+		now.Before(known.until) {
+		return known.id
+	}
+
+	// The gateway's connection has many clients. A client with credentials may be a user in its
+	// next request, even if it was none in this one.
+	id, from := ClientID(c, s.cfg.User), call.Peer()
+	if hasCredentials := hasToken || from.AuthInfo != nil; !isLoopback(from) && (limit.IsUser(id) || !hasCredentials) {
+		call.ConnectionMemo().Store(&knownClient{token, id, now.Add(recallClientFor)})
+	}
+	return id
+}
+
+// Token returns the auth token of a request, and whether it has one.
+func Token(c CallMetadata) (string, bool) {
+	for _, name := range [...]string{rpctypes.TokenFieldNameGRPC, rpctypes.TokenFieldNameSwagger} {
+		if v, ok := c.Field(name); ok {
+			return strings.TrimPrefix(v, "Bearer "), true
+		}
+	}
+	return "", false
 }
 
 func rateLimitError(most int) error {

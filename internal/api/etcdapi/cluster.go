@@ -203,7 +203,7 @@ func (s clusterServer) promote(ctx context.Context, id uint64) ([]membership.Mem
 	if err != nil {
 		return nil, err
 	}
-	token, _ := tokenOf(rpc.CallMetadataOf(ctx))
+	token, _ := rpc.Token(rpc.CallMetadataOf(ctx))
 	return s.promoteAs(ctx, auth.ForwardedCaller{Token: token, User: who.User}, id)
 }
 

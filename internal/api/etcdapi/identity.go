@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"math"
-	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -40,16 +39,6 @@ const (
 	bearer          = "Bearer "
 )
 
-// tokenOf returns the token of a request, and whether it has one.
-func tokenOf(c rpc.CallMetadata) (string, bool) {
-	for _, name := range [...]string{rpctypes.TokenFieldNameGRPC, rpctypes.TokenFieldNameSwagger} {
-		if v, ok := c.Field(name); ok {
-			return strings.TrimPrefix(v, bearer), true
-		}
-	}
-	return "", false
-}
-
 // awaitToken waits until this member has applied the login that issued the token of a request.
 // Until then, a valid token from another member would look unknown here. awaitToken does not wait
 // if the request must not block, or if this member will not apply the login soon. It refuses no
@@ -70,7 +59,7 @@ func (s *Services) awaitToken(ctx context.Context) {
 		return
 	}
 
-	token, _ := tokenOf(rpc.CallMetadataOf(ctx))
+	token, _ := rpc.Token(rpc.CallMetadataOf(ctx))
 	loginIndex := s.credentials.Tokens.RequiredIndex(token)
 	if loginIndex == 0 { // the token depends on no log entry
 		return
@@ -123,7 +112,7 @@ func (s *Services) identifyCaller(ctx context.Context, users *auth.View) (auth.I
 
 // identifyMetadata does the work of identifyCaller. Authentication must be on.
 func (s *Services) identifyMetadata(c rpc.CallMetadata, users *auth.View) (auth.Identity, error) {
-	text, given := tokenOf(c)
+	text, given := rpc.Token(c)
 	if !given {
 		return s.certificateIdentity(c, users), nil
 	}

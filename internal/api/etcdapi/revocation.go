@@ -38,7 +38,7 @@ type streamUser struct {
 // authorized the stream.
 func (s *Services) newStreamUser(ctx context.Context, who auth.Identity, users *auth.View) streamUser {
 	call := rpc.CallMetadataOf(ctx)
-	if _, hasToken := tokenOf(call); !hasToken {
+	if _, hasToken := rpc.Token(call); !hasToken {
 		// A certificate also counts while authentication is off, because it may be turned on.
 		name, _ := s.certificateUser(call)
 		return streamUser{name: name, issued: certificateIssue(call)}

@@ -15,7 +15,7 @@ type holdKey struct{}
 // must identify the caller with the returned context, and call release when the stream ends.
 func (s *Services) holdToken(ctx context.Context) (_ context.Context, release func()) {
 	var hold *auth.Hold
-	if token, given := tokenOf(rpc.CallMetadataOf(ctx)); given {
+	if token, given := rpc.Token(rpc.CallMetadataOf(ctx)); given {
 		hold = s.credentials.Tokens.Hold(token, time.Now())
 	}
 	if hold == nil {

@@ -206,6 +206,9 @@ const userMark = "user "
 // UserClient returns the name under which the limits count a user.
 func UserClient(user string) string { return userMark + user }
 
+// IsUser reports whether a client is a user, and no address.
+func IsUser(client string) bool { return strings.HasPrefix(client, userMark) }
+
 // IsSet reports whether any client may be limited. If not, callers need not identify the client.
 func (l *Limit) IsSet() bool { return l.Default != 0 || l.ByUser != nil }
 

@@ -2,6 +2,7 @@ package transport
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/peer"
@@ -91,6 +92,9 @@ func (c *Call) Peer() *peer.Peer {
 	p, _ := peer.FromContext(c.c.base)
 	return p
 }
+
+// ConnectionMemo returns a place in which handlers can remember something about the connection.
+func (c *Call) ConnectionMemo() *atomic.Value { return &c.c.memo }
 
 // Deadline implements context.Context. Done is never closed, so the owner of the call must end the
 // call at its deadline.

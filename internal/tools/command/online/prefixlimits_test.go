@@ -1,6 +1,7 @@
 package online
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"net/http"
@@ -8,7 +9,10 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
@@ -68,6 +72,28 @@ func TestLimitsByUser(t *testing.T) {
 		require.NoError(t, err)
 	}
 	require.Positive(t, refused)
+
+	// A proxy sends the tokens of both users over one connection.
+	anonymous, err := clientv3.New(clientv3.Config{Endpoints: m.Endpoints(), Logger: zap.NewNop()})
+	require.NoError(t, err)
+	defer anonymous.Close()
+	shared := pb.NewKVClient(anonymous.ActiveConnection())
+	refusals := map[string]int{}
+	contexts := map[string]context.Context{}
+	for _, user := range []string{"shop", "k8s"} {
+		login, err := anonymous.Authenticate(t.Context(), user, user)
+		require.NoError(t, err)
+		contexts[user] = metadata.AppendToOutgoingContext(t.Context(), "token", login.Token)
+	}
+	for range 200 {
+		for user, ctx := range contexts {
+			if _, err := shared.Range(ctx, &pb.RangeRequest{Key: []byte("/app/k")}); err != nil {
+				refusals[user]++
+			}
+		}
+	}
+	require.Positive(t, refusals["shop"])
+	require.Zero(t, refusals["k8s"])
 
 	for user, want := range map[string]int{"other": 1, "web": 2, "k8s": 4} {
 		leases, watches := 0, 0
