@@ -65,30 +65,24 @@ func FindAside(fsys files.System, dataDir string) (dirs []string) {
 	return dirs
 }
 
-// ReadLastCommitted returns the last entry that the raft log of such a copy knows to be committed.
-func ReadLastCommitted(fsys files.System, aside string) (last *raftpb.Entry, err error) {
+// ReadLastEntry returns the last entry in the raft log of such a copy. It may have been
+// acknowledged, even if the log does not know it to be committed.
+func ReadLastEntry(fsys files.System, aside string) (last *raftpb.Entry, err error) {
 	var commit uint64
-	var later []*raftpb.Entry // the entries above commit
 	_, err = wal.Scan(WALDir(aside, ""), wal.Options{Files: fsys}, func(r wal.Record) error {
-		if e := r.Entry; e != nil {
-			for len(later) > 0 && later[len(later)-1].GetIndex() >= e.GetIndex() { // e replaces these
-				later = later[:len(later)-1]
-			}
-			later = append(later, proto.CloneOf(e))
+		if r.Entry != nil {
+			last = proto.CloneOf(r.Entry)
 		}
 		commit = max(commit, r.HardState.GetCommit())
-		for len(later) > 0 && later[0].GetIndex() <= commit {
-			last, later = later[0], later[1:]
-		}
 		return nil
 	})
-	if err == nil && (last == nil || last.GetIndex() != commit) {
-		err = fmt.Errorf("the raft log in %s ends with a snapshot, or has no committed entry", aside)
+	if err == nil && (last == nil || last.GetIndex() < commit) {
+		err = fmt.Errorf("the raft log in %s ends with a snapshot, or has no entry", aside)
 	}
 	return last, err
 }
 
-// RemoveAside deletes such a copy. The raft log goes last, so that ReadLastCommitted still works if
+// RemoveAside deletes such a copy. The raft log goes last, so that ReadLastEntry still works if
 // a crash interrupts the removal of the engine.
 func RemoveAside(fsys files.System, aside string) error {
 	entries, err := fsys.ReadDir(MemberDir(aside))

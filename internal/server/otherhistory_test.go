@@ -165,7 +165,7 @@ func TestReaddedMemberJoins(t *testing.T) {
 		f.stopClean(2)
 		require.NoError(t, os.WriteFile(filepath.Join(memberDirectory(cfg), "round"), fmt.Append(nil, round), 0o600))
 		if hasOwnWrite[round] {
-			commitAlone(t, cfg)
+			appendAlone(t, cfg, round != 3)
 		}
 		reconfigure(membership.Change{Kind: membership.RemoveNode, ID: old})
 		added := membership.NewMember("", []string{cfg.AdvertisePeerURLs[0].String()}, "", false,
@@ -194,16 +194,19 @@ func TestReaddedMemberJoins(t *testing.T) {
 	}
 }
 
-// commitAlone appends a committed entry to the raft log of a stopped member. It has the term of the
-// entry before it, as the cluster's entry with that index usually has.
-func commitAlone(t *testing.T, cfg *config.Config) {
+// appendAlone appends an entry to the raft log of a stopped member. It has the term of the entry
+// before it, as the cluster's entry with that index usually has. The stored commit index lags an
+// acknowledged write unless recordsCommit is set.
+func appendAlone(t *testing.T, cfg *config.Config, recordsCommit bool) {
 	log, restored, err := wal.Open(zap.NewNop(), walDirectory(cfg), math.MaxInt64, wal.Options{})
 	require.NoError(t, err)
 
-	hs := restored.HardState
-	hs.Commit = new(max(restored.Checkpoint.Index, consensus.LastIndex(restored.Entries)) + 1)
+	hs, index := restored.HardState, new(max(restored.Checkpoint.Index, consensus.LastIndex(restored.Entries))+1)
+	if recordsCommit {
+		hs.Commit = index
+	}
 	data, err := proto.Marshal(&pb.InternalRaftRequest{ID: 1, Put: &pb.PutRequest{Key: []byte("lost")}})
 	require.NoError(t, err)
-	require.NoError(t, log.Append(hs, []*raftpb.Entry{{Index: hs.Commit, Term: hs.Term, Data: data}}))
+	require.NoError(t, log.Append(hs, []*raftpb.Entry{{Index: index, Term: hs.Term, Data: data}}))
 	require.NoError(t, log.Close())
 }

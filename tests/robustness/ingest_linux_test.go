@@ -4,9 +4,11 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"syscall"
 	"testing"
 	"time"
@@ -19,7 +21,7 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness/site"
 )
 
-// TestIngestedTables covers the three imports that write Pebble's tables directly. Each meets a full
+// TestIngestedTables covers the four imports that write Pebble's tables directly. Each meets a full
 // disk, a power cut while it writes a table, and another one just after it has ended. The last release
 // must then open the result.
 func TestIngestedTables(t *testing.T) {
@@ -27,7 +29,9 @@ func TestIngestedTables(t *testing.T) {
 	site.WithOwnMounts(t, func(bool) {
 		released := harness.BuildLatestRelease(t)
 		for name, prepare := range map[string]func(*testing.T, string) importer{
-			"snapshot": prepareSnapshot, "restore": prepareRestore, "conversion": prepareConversion,
+			"files":    func(t *testing.T, dir string) importer { return prepareSnapshot(t, dir, "") },
+			"snapshot": func(t *testing.T, dir string) importer { return prepareSnapshot(t, dir, released) },
+			"restore":  prepareRestore, "conversion": prepareConversion,
 		} {
 			t.Run(name, func(t *testing.T) {
 				disk := mountLoopDisk(t, loopdisk.Ext4)
@@ -58,10 +62,14 @@ func testImport(t *testing.T, disk *loopdisk.Disk, in importer, released string)
 	}
 	// beginTable returns a process that is frozen while it writes a table.
 	beginTable := func() *harness.Member {
-		m := in.begin()
+		began, m := time.Now(), in.begin()
 		require.Eventually(t, func() bool {
-			tables, _ := filepath.Glob(filepath.Join(disk.Dir, "data", "member*", "engine*", "load-*.sst"))
-			return len(tables) > 0
+			loaded, _ := filepath.Glob(filepath.Join(disk.Dir, "data", "member*", "engine*", "load-*.sst"))
+			fetched, _ := filepath.Glob(filepath.Join(disk.Dir, "data", "member", "incoming", "*.sst*"))
+			return slices.ContainsFunc(append(loaded, fetched...), func(path string) bool {
+				info, err := os.Stat(path)
+				return err == nil && info.ModTime().After(began) // and not left by the last attempt
+			})
 		}, killDeadline, time.Millisecond, "no table is loaded")
 		require.NoError(t, syscall.Kill(m.Pid(), syscall.SIGSTOP))
 		return m
@@ -125,11 +133,18 @@ func memberImporter(c *harness.Cluster, want uint32) importer {
 	}
 }
 
-func prepareSnapshot(t *testing.T, dataDir string) importer {
+// prepareSnapshot lets a member lag behind two others that run a program. This one ("") sends the
+// files of its engine, and the last release sends records.
+func prepareSnapshot(t *testing.T, dataDir, program string) importer {
 	c := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{
 		Options:  harness.Options{Engine: "pebble", Args: []string{"--snapshot-count=20", "--snapshot-catchup-entries=5"}},
 		DataDirs: []string{dataDir}, Heartbeat: 100 * time.Millisecond, Election: 2 * time.Second,
 	})
+	for i := 1; i <= 2 && program != ""; i++ {
+		c.Members[i].Stop()
+		c.Members[i].SetProgram(program)
+		c.Restart(i)
+	}
 	c.Members[0].Stop()
 	return memberImporter(c, loadForImport(t, c.Members[1]))
 }

@@ -81,12 +81,12 @@ func (s Starter) removeRedundantCopies(ctx context.Context, self uint64, members
 	})
 
 	remove := func(dir string) error {
-		last, err := datadir.ReadLastCommitted(fsys, dir)
+		last, err := datadir.ReadLastEntry(fsys, dir)
 		if err != nil {
 			return err
 		}
 		ask := func(ctx context.Context, url string) (bool, error) { return client.HasCommitted(ctx, url, last) }
-		reasons := fmt.Errorf("no member has confirmed its last committed entry %d of term %d",
+		reasons := fmt.Errorf("no member has confirmed its last entry %d of term %d",
 			last.GetIndex(), last.GetTerm())
 		for hasIt, err := range askEach(ctx, urls, ask) {
 			if hasIt {
