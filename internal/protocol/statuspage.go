@@ -35,7 +35,7 @@ type StatusPage struct {
 	ConfigInvalid bool `json:"config_invalid,omitempty"`
 	// ConfigError is the reason for that. Only administrators get it.
 	ConfigError string `json:"config_error,omitempty"`
-	// ConfigSlips describes the unknown and duplicate keys with which the member runs. Only
+	// ConfigSlips describes the settings without effect, such as unknown keys. Only
 	// administrators get them.
 	ConfigSlips []string `json:"config_slips,omitempty"`
 	// AwaitRestart has the keys of that file whose new values only a restart applies. Only

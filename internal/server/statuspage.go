@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/http"
 	"os"
+	"slices"
 	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
@@ -152,7 +153,7 @@ func (s *statusPages) statusPage(r *http.Request) *protocol.StatusPage {
 		for _, cert := range s.listeners.ClientTLS.RevokedClients() {
 			page.RevokedClients = append(page.RevokedClients, protocol.ClientCertificate(cert))
 		}
-		page.ClusterKey, page.ConfigSlips = s.describeClusterKey(), s.settings.reloaded.Load().Slips()
+		page.ClusterKey, page.ConfigSlips = s.describeClusterKey(), s.listSlips()
 		page.OldCopies = datadir.FindAside(s.disk.FileSystem(), s.cfg.DataDir)
 		if keys := s.settings.waiting.Load(); keys != nil {
 			page.AwaitRestart = *keys
@@ -161,6 +162,23 @@ func (s *statusPages) statusPage(r *http.Request) *protocol.StatusPage {
 		page.Site = page.Site.Redacted()
 	}
 	return page
+}
+
+// listSlips returns StatusPage.ConfigSlips.
+func (s *statusPages) listSlips() []string {
+	cfg, users := s.settings.reloaded.Load(), s.storage.state.Users()
+	var idle []string
+	for _, l := range cfg.ClientLimits {
+		for name := range l.ByUser {
+			if !users.Enabled() {
+				idle = append(idle, "limits by user apply only with authentication")
+			} else if !users.HasUser(name) {
+				idle = append(idle, fmt.Sprintf("a limit names %q, which is no user", name))
+			}
+		}
+	}
+	slices.Sort(idle)
+	return append(cfg.Slips(), slices.Compact(idle)...)
 }
 
 // describeClusterKey returns StatusPage.ClusterKey.

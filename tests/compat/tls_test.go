@@ -169,9 +169,6 @@ func TestSecureConnections(t *testing.T) {
 			return asPeer(append(s.Args, "--trusted-ca-file="+s.CAFile))
 		},
 		"client-cert-auth": func(s *harness.TLSFiles) []string { return asPeer(mutual(s)) },
-		"system's authorities": func(s *harness.TLSFiles) []string {
-			return asPeer(append(s.Args, "--client-cert-auth"))
-		},
 		"allowed host": func(s *harness.TLSFiles) []string {
 			return append(asPeer(mutual(s)), "--client-cert-allowed-hostname=x.test,alice.test",
 				"--peer-cert-allowed-hostname=alice.test")

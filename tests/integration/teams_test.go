@@ -177,6 +177,11 @@ func TestRotation(t *testing.T) {
 	require.Regexp(t, `revoked certificate.*"shop" at 127.0.0.1`, r.run("dolmen status"))
 	require.Contains(t, r.runClient("dolmen certs revoke shop --keep shop.crt", true), "already revoked")
 	r.runClient("dolmen certs revoke shop --keep=", true)
+	r.run("dolmen certs create other.key && dolmen certs client shop --cluster-key=other.key --out-dir=other")
+	for _, verb := range []string{"revoke", "unrevoke"} {
+		require.Contains(t, r.runClient("dolmen certs "+verb+" shop --keep other/shop.crt", true),
+			"not from this cluster")
+	}
 	r.run("dolmen certs revoke shop --keep renewed/shop.crt")
 	work("renewed", "", "")()
 }

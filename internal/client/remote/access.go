@@ -82,6 +82,34 @@ func (a *Access) UseClusterKey(path string) {
 	}
 }
 
+// AskClientAuthorities returns the encoded names of the CAs whose certificates the member at a
+// client URL accepts. The result is empty if the member does not tell them.
+func (a *Access) AskClientAuthorities(ctx context.Context, url string) (names [][]byte) {
+	address, usesTLS := strings.CutPrefix(url, "https://")
+	cfg, err := a.TLSConfig()
+	if !usesTLS || err != nil || cfg == nil {
+		return nil
+	}
+
+	// The handshake goes on as usual, so that the member logs no refusal.
+	cfg = cfg.Clone()
+	choose := cfg.GetClientCertificate
+	cfg.GetClientCertificate = func(request *tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		names = request.AcceptableCAs
+		switch {
+		case choose != nil:
+			return choose(request)
+		case len(cfg.Certificates) > 0:
+			return &cfg.Certificates[0], nil
+		}
+		return &tls.Certificate{}, nil
+	}
+	if conn, err := (&tls.Dialer{Config: cfg}).DialContext(ctx, "tcp", address); err == nil {
+		_ = conn.Close() // nothing was sent
+	}
+	return names
+}
+
 // HasFiles reports whether the access names a CA, a certificate or its key.
 func (a *Access) HasFiles() bool { return a.CACert != "" || a.Cert != "" || a.Key != "" }
 

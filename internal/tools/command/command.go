@@ -251,8 +251,9 @@ func OneArgument(what string) cobra.PositionalArgs {
 		if IsClockTime(args[len(args)-1]) { // the rest of a time, as in: --at 2026-12-19 14:03
 			return ErrUnquotedTime
 		}
-		return fmt.Errorf("%s takes one %s at a time; type:\n  %s %s", cmd.CommandPath(), what, cmd.CommandPath(),
-			Quote(args[0]))
+
+		// No command line is suggested, because the argument may be the value of a forgotten flag.
+		return fmt.Errorf("%s takes one %s at a time, but has also got %s", cmd.CommandPath(), what, Quote(args[1]))
 	}
 }
 

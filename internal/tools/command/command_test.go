@@ -108,7 +108,8 @@ func TestArguments(t *testing.T) {
 	require.EqualError(t, OnlyFlags()(cmd, []string{"help"}), "use the flag --help instead of \"help\"")
 	require.NoError(t, OneArgument("file")(cmd, []string{"a"}))
 	require.EqualError(t, OneArgument("file")(cmd, nil), "the file is missing; type:\n  do FILE")
-	require.EqualError(t, OneArgument("file")(cmd, []string{"a", "b"}), "do takes one file at a time; type:\n  do a")
+	require.EqualError(t, OneArgument("file")(cmd, []string{"a", "b"}),
+		"do takes one file at a time, but has also got b")
 	require.Equal(t, `--user '***' 'it'\''s'`, ShellQuote([]string{"--user", "root:secret", "it's"}))
 }
 

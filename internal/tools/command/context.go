@@ -68,6 +68,14 @@ func (p *Process) UseContext(flags *pflag.FlagSet) error {
 		return fmt.Errorf("context %q: %w", name, err)
 	}
 	variables[ContextVariable] = name
+	if err := flags.Set(ContextFlag, name); err != nil { // so that suggested commands repeat it
+		return err
+	}
+
+	// The context's password is only for the context's user.
+	if user := flags.Lookup("user"); user != nil && user.Changed && user.Value.String() != variables["ETCDCTL_USER"] {
+		delete(variables, "ETCDCTL_PASSWORD")
+	}
 
 	replaced := ReplacedVariables()
 	p.Environ = slices.DeleteFunc(slices.Clone(p.Environ), func(pair string) bool {
@@ -150,7 +158,9 @@ func (p *Process) readContext(name string) (map[string]string, error) {
 // checkContext returns an error for the first mistake in a context whose file has a mode.
 func checkContext(variables map[string]string, mode fs.FileMode) error {
 	for _, variable := range slices.Sorted(maps.Keys(variables)) {
-		if !slices.Contains(contextVariables(), variable) {
+		if variable == "ETCDCTL_API" { // many files for etcdctl have it, and it has no effect
+			delete(variables, variable)
+		} else if !slices.Contains(contextVariables(), variable) {
 			return fmt.Errorf("%s is unknown; a context can set %s", variable, JoinWithOr(contextVariables()))
 		}
 	}

@@ -23,6 +23,7 @@ func TestUseContext(t *testing.T) {
 	use := func(variable string, args ...string) ([]string, error) {
 		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 		AddContextFlag(flags)
+		flags.String("user", "", "")
 		require.NoError(t, flags.Parse(args))
 		p := &Process{Environ: []string{"HOME=" + home, "ETCDCTL_WRITE_OUT=json", "DOLMEN_CONTEXT=" + variable,
 			"ETCDCTL_ENDPOINTS=other", "ETCDCTL_USER=root:x", "ETCD_CLUSTER_KEY=k", "ETCDCTL_DISCOVERY_SRV=d"}}
@@ -43,6 +44,15 @@ func TestUseContext(t *testing.T) {
 		got, err = use("staging", "--context=prod")
 		require.NoError(t, err)
 		require.ElementsMatch(t, want, got)
+	})
+
+	t.Run("another user does not get its password", func(t *testing.T) {
+		write("team", 0o600, endpoints+"ETCDCTL_API=3\nETCDCTL_USER=a\nETCDCTL_PASSWORD=secret")
+		for user, getsIt := range map[string]bool{"a": true, "root": false, "root:other": false} {
+			got, err := use("team", "--user="+user)
+			require.NoError(t, err)
+			require.Equal(t, getsIt, Getenv(got, "ETCDCTL_PASSWORD") != "", user)
+		}
 	})
 
 	t.Run("a slip selects no cluster", func(t *testing.T) {

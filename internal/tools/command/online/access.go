@@ -151,8 +151,13 @@ func completeUserFlag(flags *pflag.FlagSet, environ []string) {
 
 // repeatTLSFlags returns the flags for certificates and the context that were given, quoted for a
 // shell, so that a message can name another command for the same cluster.
-func repeatTLSFlags(flags *pflag.FlagSet) (text string) {
-	names := []string{"cacert", "cert", "key", "insecure-skip-tls-verify", config.ClusterKeyFlag, command.ContextFlag}
+func repeatTLSFlags(flags *pflag.FlagSet) string {
+	return repeatFlags(flags,
+		"cacert", "cert", "key", "insecure-skip-tls-verify", config.ClusterKeyFlag, command.ContextFlag)
+}
+
+// repeatFlags returns those of the named flags that were given, each after a space.
+func repeatFlags(flags *pflag.FlagSet, names ...string) (text string) {
 	flags.Visit(func(f *pflag.Flag) {
 		if slices.Contains(names, f.Name) {
 			text += " --" + f.Name + "=" + command.Quote(f.Value.String())

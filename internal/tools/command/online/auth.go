@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
+	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/tools/accounts"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
@@ -254,11 +255,12 @@ func (c *applyCall) printCheck() error {
 		fmt.Sprintf("No mistakes were found. Users: %d, roles: %d.\n", users, roles))
 }
 
-// revokedNote is for a user that is added again, as after a revert. Its argument is the name.
+// revokedNote is for a user that is added again, as after a revert. Its arguments are the name,
+// the flags for the cluster key, and the second command.
 const revokedNote = `The earlier certificates for %[1]s stay revoked, so clients that have them cannot connect.
 Issue a new certificate, or accept the old one again:
-  dolmen certs client %[1]s
-  dolmen certs unrevoke %[1]s --keep FILE
+  dolmen certs client %[1]s%[2]s
+  %[3]s
 `
 
 // applyRecord is the result of "auth apply" as JSON.
@@ -288,7 +290,10 @@ func (c *applyCall) run(cmd *cobra.Command, access *remote.Access) (isDrift bool
 	}
 	record.Kept = printSteps(indented{messages}, plan.Kept)
 	for _, name := range plan.Revoked {
-		fmt.Fprintf(messages, revokedNote, command.Quote(name))
+		unrevoke := access.CommandLine("certs unrevoke "+command.Quote(name)+" --keep FILE",
+			repeatTLSFlags(cmd.Flags()))
+		fmt.Fprintf(messages, revokedNote, command.Quote(name),
+			repeatFlags(cmd.Flags(), config.ClusterKeyFlag, command.ContextFlag), unrevoke)
 	}
 
 	text := "There is nothing to change.\n"

@@ -277,7 +277,7 @@ func TestAuthApplySeveralFiles(t *testing.T) {
 		require.NoError(t, err)
 
 		out, _ := run(t, m.Endpoints()[0], command.StatusOK, "auth", "apply", common, shop, "--yes")
-		require.Contains(t, out, "  dolmen certs client shop\n  dolmen certs unrevoke shop --keep FILE\n")
+		require.Contains(t, out, "  dolmen certs client shop\n  dolmen certs unrevoke shop --keep FILE --endpoints")
 		out, _ = run(t, m.Endpoints()[0], command.StatusOK, "auth", "apply", common, shop, "--prune")
 		require.Equal(t, "There is nothing to change.\n", out)
 	})

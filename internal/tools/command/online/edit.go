@@ -96,7 +96,9 @@ func (c *editCall) edit(ctx context.Context, key string) error {
 	case editorErr != nil || err != nil:
 		return fmt.Errorf("nothing was changed: %w", cmp.Or(editorErr, err))
 	case isSame:
-		return c.format.Print(c.Stdout, editRecord{Revision: old.ModRevision}, "The value is unchanged.\n")
+		return c.format.Print(c.Stdout, editRecord{Revision: old.ModRevision},
+			"The value is unchanged. If your editor is still open, "+
+				"add its flag for waiting to EDITOR, as in code --wait.\n")
 	case len(value) == 0:
 		return errors.New("nothing was changed, because the file is empty; to store an empty value, use dolmen ctl put")
 	}

@@ -149,7 +149,7 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 	preview, err := c.printPreview(cmd.Context(), messages, file)
 	c.isDrift = c.Prune && c.dryRun && preview.Steps()+preview.Skipped > 0
 	switch {
-	case errors.Is(err, transfer.ErrNothingToKeep):
+	case errors.Is(err, transfer.ErrNothingToKeep), errors.Is(err, transfer.ErrPartialExport):
 		return fmt.Errorf("%s: %w\nNothing was written. Check the file and --prefix", name, err)
 	case errors.As(err, new(*transfer.FileError)):
 		return fmt.Errorf("%s, %w\nNothing was written", name, err)

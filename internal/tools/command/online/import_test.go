@@ -174,6 +174,10 @@ func TestImportPrune(t *testing.T) {
 		for _, text := range []string{"", "[]", "[" + a + ",", a + "\n", `[{"key":"/other/a","value":""}]`} {
 			prune(command.StatusFailed, write("bad.json", text), "--yes", "--prefix=/app/")
 		}
+		exported, _ := run(t, at, command.StatusOK, "export", "--prefix=/app/")
+		require.Contains(t, prune(command.StatusFailed, write("narrow.json", exported), "--yes", "--prefix=/"),
+			transfer.ErrPartialExport.Error())
+		prune(command.StatusOK, write("narrow.json", exported), "--yes", "--prefix=/app/")
 		require.Contains(t, prune(statusDrifted, file, "--prefix=/app/", "--dry-run"),
 			"1 created, 1 changed, 2 deleted, 0 unchanged, 0 skipped\n")
 		require.Equal(t, before, readValues(t, client, "/"))

@@ -17,6 +17,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
+	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
@@ -173,20 +174,6 @@ func readRows(ctx context.Context, client *revert.Client, l level) ([]lsRow, err
 		}
 	}
 
-	ctx, fail := context.WithCancelCause(ctx)
-	defer fail(nil)
-	var counting sync.WaitGroup
-	for first := range min(parallelCounts, len(folderRows)) {
-		counting.Go(func() {
-			for i := first; i < len(folderRows) && ctx.Err() == nil; i += parallelCounts {
-				var err error
-				if folderRows[i].Keys, err = l.tree.Count(ctx, folderRows[i].Key); err != nil {
-					fail(err)
-				}
-			}
-		})
-	}
-
 	// etcd's API tells the size of a value only with the value.
 	const currentRevision = 0
 	err := client.CompareEach(ctx, currentRevision, keys, func(c revert.Change) error {
@@ -201,8 +188,26 @@ func readRows(ctx context.Context, client *revert.Client, l level) ([]lsRow, err
 		return nil
 	})
 	if err != nil {
-		fail(err)
+		return nil, err
 	}
+
+	ctx, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	var counting sync.WaitGroup
+	for first := range min(parallelCounts, len(folderRows)) {
+		counting.Go(func() {
+			for i := first; i < len(folderRows) && ctx.Err() == nil; i += parallelCounts {
+				var err error
+				folderRows[i].Keys, err = l.tree.Count(ctx, folderRows[i].Key)
+				if refusal.ReasonOf(err) == refusal.Rate { // the other counts have used up a low rate
+					i -= parallelCounts
+				} else if err != nil {
+					fail(err)
+				}
+			}
+		})
+	}
+
 	counting.Wait()
 	return rows, context.Cause(ctx)
 }

@@ -221,6 +221,10 @@ func (f *migrateFlags) completeAccess(p *rolling.Plan) (password string, err err
 	if err != nil {
 		return "", err
 	}
+	if a.Context != "" && !p.HasEndpoint(a.Endpoints) {
+		return "", fmt.Errorf("the plan has no address of %s; use the context of the plan's cluster, or none",
+			a.NameCluster())
+	}
 
 	// Decide whether certificates may come from the environment. They may be meant for another
 	// cluster, and would turn on TLS for endpoints without a scheme. So a plan from a file takes

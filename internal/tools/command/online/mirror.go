@@ -16,6 +16,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
+	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/migration/mirror"
 )
@@ -55,7 +56,7 @@ func (f *clusterFlags) useEnvironment(environ []string) error {
 	// readAccess fills unset flags from the environment. Give it a new flag set, in which all are
 	// unset, so that it returns only the environment's values.
 	unset := pflag.NewFlagSet("", pflag.ContinueOnError)
-	addAccessFlags(unset, "endpoints", "cacert", "cert", "key", "user", "password")
+	addAccessFlags(unset, "endpoints", "cacert", "cert", "key", "user", "password", config.ClusterKeyFlag)
 	env, err := readAccess(unset, environ)
 	if err != nil {
 		return err
@@ -63,6 +64,7 @@ func (f *clusterFlags) useEnvironment(environ []string) error {
 
 	f.Endpoints = env.Endpoints
 	f.CACert, f.Cert, f.Key = cmp.Or(f.CACert, env.CACert), cmp.Or(f.Cert, env.Cert), cmp.Or(f.Key, env.Key)
+	f.UseClusterKey(env.ClusterKey)
 	if f.User == "" {
 		f.User, f.Password = env.User, env.Password
 	}

@@ -135,3 +135,18 @@ func TestUserSeesOwnUsage(t *testing.T) {
 	require.Contains(t, scrape(metricsURL), `dolmen_prefix_bytes{prefix="/secret/"}`)
 	require.NotContains(t, scrape("http://"+strings.TrimPrefix(at, "http://")), "/secret/")
 }
+
+// TestSlowedTeam: a low rate delays ls, and status names a limit that is for no user.
+func TestSlowedTeam(t *testing.T) {
+	m, _ := startMember(t, "--bcrypt-cost=4", "--max-client-requests=shop=40,shpo=5")
+	users, at := addUsers(t, m, "shop"), m.Endpoints()[0]
+	for i := range 30 {
+		change(t, users["root"], fmt.Sprintf("/app/%02d/k", i), "v")
+	}
+
+	out, _ := run(t, at, command.StatusOK, "ls", "/app/", "--user=shop:shop")
+	require.Contains(t, out, "/app/29/")
+
+	_, out, _ = call(t, at, "status", "--user=root:root")
+	require.Contains(t, out, `"shpo"`)
+}

@@ -1,8 +1,10 @@
 package online
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"math"
@@ -44,9 +46,10 @@ working, even if you revoke root.`,
 				return errors.New("the name is empty")
 			}
 			r := auth.Revocation{Name: args[0]}
+			var kept *x509.Certificate
 			if cmd.Flags().Changed("keep") { // an empty variable must not revoke all certificates
 				var err error
-				if r, err = readRevocationBefore(keep, args[0]); err != nil {
+				if r, kept, err = readRevocationBefore(keep, args[0]); err != nil {
 					return newFailure(fmt.Errorf("--keep: %w", err))
 				}
 			}
@@ -56,7 +59,7 @@ working, even if you revoke root.`,
 				return err
 			}
 			return newFailure(p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
-				return access.ExplainFailure(ctx, revoke(ctx, p, access, r, form))
+				return access.ExplainFailure(ctx, revoke(ctx, p, access, r, kept, form))
 			}))
 		},
 	}
@@ -78,9 +81,13 @@ const maxClockWait = 5 * time.Second
 var errNoRevoker = errors.New("no member can revoke by name, which needs Dolmen 1.5 or later with a cluster key; " +
 	"for certificates of your own CA, use --client-crl-file")
 
-// revoke stores a revocation. If r has no time, it revokes all certificates so far.
-func revoke(ctx context.Context, p *command.Process, a *remote.Access, r auth.Revocation, form command.Format) error {
-	name, keepsOne := r.Name, !r.Time.IsZero()
+// revoke stores a revocation. kept is the certificate that follows r. If it is nil, all
+// certificates so far are revoked.
+func revoke(
+	ctx context.Context, p *command.Process, a *remote.Access, r auth.Revocation, kept *x509.Certificate,
+	form command.Format,
+) error {
+	name, keepsOne := r.Name, kept != nil
 	client, err := a.Connect()
 	if err != nil {
 		return err
@@ -97,6 +104,12 @@ func revoke(ctx context.Context, p *command.Process, a *remote.Access, r auth.Re
 	}
 	if len(members.enforcing) == 0 && len(members.ignoring) > 0 {
 		return errNoRevoker
+	}
+
+	if keepsOne {
+		if err := members.checkIssuer(ctx, a, kept); err != nil {
+			return err
+		}
 	}
 
 	now := members.newRevocation(name)
@@ -165,6 +178,26 @@ type revokers struct {
 // machine spares no certificate.
 func (r revokers) newRevocation(name string) auth.Revocation {
 	return auth.Revocation{Name: name, Time: time.Now().Add(r.ahead)}
+}
+
+var errOtherIssuer = errors.New("the certificate in --keep is not from this cluster's key, so it would not work; " +
+	"issue one with that key")
+
+// checkIssuer returns errOtherIssuer if members name the CAs that they accept, and none has issued
+// the certificate.
+func (r revokers) checkIssuer(ctx context.Context, a *remote.Access, cert *x509.Certificate) (verdict error) {
+	ctx, cancel := context.WithTimeout(ctx, revokerTimeout)
+	defer cancel()
+	for _, url := range r.enforcing {
+		accepted := a.AskClientAuthorities(ctx, url)
+		if slices.ContainsFunc(accepted, func(name []byte) bool { return bytes.Equal(name, cert.RawIssuer) }) {
+			return nil
+		}
+		if len(accepted) > 0 {
+			verdict = errOtherIssuer
+		}
+	}
+	return verdict
 }
 
 // checkEnforced returns an error if a member ignores revocations.

@@ -2,6 +2,7 @@ package online
 
 import (
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"time"
@@ -37,12 +38,19 @@ a running cluster and an administrator.`,
 			if keep == "" {
 				return errors.New("--keep is missing; give the file of the oldest certificate that is to work again")
 			}
-			moved, err := readRevocationBefore(keep, args[0])
+			moved, kept, err := readRevocationBefore(keep, args[0])
 			if err != nil {
 				return newFailure(fmt.Errorf("--keep: %w", err))
 			}
 
-			return newFailure(withAccounts(cmd, p, func(_ *remote.Access, client *accounts.Client) error {
+			return newFailure(withAccounts(cmd, p, func(a *remote.Access, client *accounts.Client) error {
+				members, err := findRevokers(cmd.Context(), a)
+				if err == nil {
+					err = members.checkIssuer(cmd.Context(), a, kept)
+				}
+				if err != nil {
+					return err
+				}
 				wasRevoked, err := moveRevocation(cmd.Context(), client, moved)
 				if err != nil {
 					return err
@@ -69,15 +77,15 @@ type unrevokedRecord struct {
 }
 
 // readRevocationBefore returns the revocation of all certificates of a name that precede the one in
-// a file.
-func readRevocationBefore(path, name string) (auth.Revocation, error) {
+// a file, and that certificate.
+func readRevocationBefore(path, name string) (auth.Revocation, *x509.Certificate, error) {
 	content, err := input.ReadText(path)
 	if err != nil {
-		return auth.Revocation{}, err
+		return auth.Revocation{}, nil, err
 	}
 	chain, err := pemfile.FindCertificates([]byte(content))
 	if err != nil || len(chain) == 0 {
-		return auth.Revocation{}, errors.Join(fmt.Errorf("%s has no certificate", path), err)
+		return auth.Revocation{}, nil, errors.Join(fmt.Errorf("%s has no certificate", path), err)
 	}
 
 	holder, issued := certs.IssueOf(chain[0])
@@ -89,7 +97,7 @@ func readRevocationBefore(path, name string) (auth.Revocation, error) {
 	case holder != name:
 		err = fmt.Errorf("%s was issued for %s, and not for %s", path, command.Quote(holder), command.Quote(name))
 	}
-	return auth.Revocation{Name: name, Time: time.Unix(0, int64(issued)-1)}, err
+	return auth.Revocation{Name: name, Time: time.Unix(0, int64(issued)-1)}, chain[0], err
 }
 
 // moveRevocation replaces the later revocations of a name by the one in to, and reports whether

@@ -57,11 +57,16 @@ func (e Export) Write(ctx context.Context, w io.Writer) (Exported, error) {
 	})
 }
 
-// WriteKeys is Write for the keys that read passes to its argument. It ignores e.Client and e.Keys.
+// WriteKeys is Write for the keys that read passes to its argument. It ignores e.Client.
 func (e Export) WriteKeys(w io.Writer, read func(func(*mvccpb.KeyValue) error) error) (Exported, error) {
 	done := Exported{Revision: e.Revision}
 	out := bufio.NewWriterSize(w, 64<<10) // it keeps the first error for later writes and for Flush
-	fmt.Fprintf(out, `{"dolmen_export": %d, "revision": %d, "keys": [`+"\n", formatVersion, done.Revision)
+	fmt.Fprintf(out, `{"dolmen_export": %d, "revision": %d, `, formatVersion, done.Revision)
+	if start := e.Keys.Start; start != "" && telemetry.IsText([]byte(start)) { // see Import.Prune
+		quoted, _ := json.Marshal(start) // it cannot fail for a string
+		fmt.Fprintf(out, `"prefix": %s, `, quoted)
+	}
+	fmt.Fprintln(out, `"keys": [`)
 	records := recordWriter{out: out}
 	err := read(func(kv *mvccpb.KeyValue) error {
 		switch {

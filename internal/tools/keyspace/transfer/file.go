@@ -26,18 +26,24 @@ type fileReader struct {
 	loose response
 	// last is the last response of etcd so far.
 	last response
+	// prefixes has the prefix of each export that names one.
+	prefixes []string
 }
 
 // readFile calls fn for each key of a file, in the file's order, after it has added the key to
 // lines. A file is a sequence of exports, responses of etcd, lists of keys, and single keys. So it
-// may be the output of cat or jq.
-func readFile(file io.Reader, lines keyLines, fn func(entry) error) error {
+// may be the output of cat or jq. prefixes has the prefix of each export that names one.
+func readFile(file io.Reader, lines keyLines, fn func(entry) error) (prefixes []string, err error) {
 	s, err := newScanner(file)
 	if err != nil {
-		return err
+		return nil, err
 	}
-
 	r := fileReader{scanner: s, fn: fn, lines: lines}
+	err = r.readAll()
+	return r.prefixes, err
+}
+
+func (r *fileReader) readAll() error {
 	for isEmpty := true; ; isEmpty = false {
 		c, err := r.skipSpace()
 		switch {
@@ -83,6 +89,10 @@ func (r *fileReader) readTopObject() error {
 			return r.readVersion()
 		case "revision":
 			_, err = r.readNumber() // an import does not need the revision of the export
+			return err
+		case "prefix":
+			prefix, err := r.readString("the prefix as a text in quotes")
+			r.prefixes = append(r.prefixes, prefix)
 			return err
 		case "keys":
 			isExport = true

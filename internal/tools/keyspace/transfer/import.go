@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
@@ -98,7 +99,7 @@ func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step)
 		batch, size = nil, 0
 		return i.explainDenial(ctx, err, false)
 	}
-	err := readFile(file, i.lines, func(e entry) error {
+	exported, err := readFile(file, i.lines, func(e entry) error {
 		if !bytes.HasPrefix(e.Key, []byte(i.Prefix)) {
 			i.preview.Outside++
 			return ctx.Err() // such keys cause no request that would notice the end of ctx
@@ -125,8 +126,11 @@ func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step)
 		err = flush()
 	}
 
+	covers := func(prefix string) bool { return strings.HasPrefix(i.Prefix, prefix) }
 	switch {
 	case err != nil || !i.Prune:
+	case len(exported) > 0 && !slices.ContainsFunc(exported, covers) && hasKeys:
+		err = fmt.Errorf("%w, %.200q, so all other keys with --prefix would be deleted", ErrPartialExport, exported[0])
 	case !hasKeys:
 		err = ErrNothingToKeep
 	default:
@@ -134,6 +138,9 @@ func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step)
 	}
 	return i.preview, err
 }
+
+// ErrPartialExport refuses to prune more than an export has covered.
+var ErrPartialExport = errors.New("the file is the export of a narrower prefix")
 
 // ErrNothingToKeep refuses to prune a prefix of which the file has no key. It is probably the wrong
 // file, or the export of a misspelled prefix.

@@ -197,6 +197,19 @@ func (p *Plan) allMembers() (all []*PlannedMember) {
 	return all
 }
 
+// HasEndpoint reports whether one of the endpoints is an address in the plan, with any scheme.
+func (p *Plan) HasEndpoint(endpoints []string) bool {
+	known := slices.Clone(p.Endpoints)
+	for _, m := range p.allMembers() {
+		known = append(known, m.ClientURLs...)
+	}
+
+	address := func(url string) string { return strings.TrimPrefix(strings.TrimPrefix(url, "https://"), "http://") }
+	return slices.ContainsFunc(known, func(url string) bool {
+		return slices.ContainsFunc(endpoints, func(e string) bool { return address(e) == address(url) })
+	})
+}
+
 // UsesTLS reports whether one of the plan's URLs uses TLS.
 func (p *Plan) UsesTLS() bool {
 	urls := slices.Clone(p.Endpoints)
