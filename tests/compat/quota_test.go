@@ -44,7 +44,7 @@ func admission() []proto.Message {
 		get("a", ""), del("a", ""), del("", ""),
 		&pb.LeaseGrantRequest{ID: 5, TTL: 1000}, &pb.LeaseGrantRequest{ID: 5, TTL: 1 << 40},
 		&pb.LeaseRevokeRequest{ID: 5},
-		&pb.LeaseTimeToLiveRequest{ID: 5}, compact(0), compactPhysically(1), hashKV(0),
+		&pb.LeaseTimeToLiveRequest{ID: 5}, compact(0), compactPhysically(1), hashKV(2),
 	}
 }
 
