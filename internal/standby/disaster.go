@@ -85,7 +85,7 @@ func (s *Site) promoteAlone(
 	ctx context.Context, r *site.Record, revision int64, kept string,
 ) (*protocol.SiteAnswer, error) {
 	last := s.revision()
-	first := last + reader.ChooseFileBump(last, max(r.Following.Mark.Revision, r.OtherRevision), false, time.Now())
+	first := last + reader.ChooseFileBump(last, max(r.Following.Mark.Revision, r.OtherRevision), time.Now())
 	err := s.update(ctx, tenure{number: r.Tenure}, revision, forcePromote(last, first))
 	if errors.Is(err, site.ErrOutdated) {
 		return nil, refuse("this site has just received changes, so the source may still run; run the command again")

@@ -50,7 +50,7 @@ type Archive struct {
 	NameState func(state string) (flag, value string)
 
 	// WantsHigh is true if new point IDs are on the high scale, whatever the archive has: the user
-	// has given HighFlag, or a point ID on that scale.
+	// has given a point ID on that scale.
 	WantsHigh bool
 
 	// damaged is set if a full snapshot was damaged and an older one has replaced it. It is the
@@ -139,9 +139,6 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 
 	point.ID.Index, point.ID.Bump = point.Index, a.chooseBump(point.Revision, time.Now())
 	if givenID, err := archive.ParsePointID(at.Point); err == nil { // at is a point ID
-		if a.WantsHigh && !IsHigh(point.Revision+givenID.Bump) {
-			return nil, RefuseLowID(point.ID)
-		}
 		point.ID.Bump = givenID.Bump
 	}
 	return point, nil

@@ -44,14 +44,10 @@ func (a *Archive) HighestRevision() (highest int64) {
 
 // ChooseFileBump is chooseBump for a snapshot file. archived is the highest revision in the
 // cluster's archive, 0 if that is unknown. Otherwise only the time tells two restores of a file
-// apart, so the new cluster begins at the revision for now, unless the file is ahead of it. high
-// demands the high scale.
-func ChooseFileBump(revision, archived int64, high bool, now time.Time) int64 {
+// apart, so the new cluster begins at the revision for now, unless the file is ahead of it.
+func ChooseFileBump(revision, archived int64, now time.Time) int64 {
 	known := max(revision, archived)
 	s := scaleOf(known)
-	if high {
-		s = highScale()
-	}
 	if lowest := s.revisionAt(now); lowest > known {
 		return s.bumpAbove(revision, lowest)
 	}
@@ -63,13 +59,6 @@ func ChooseFileBump(revision, archived int64, high bool, now time.Time) int64 {
 func IsAheadOfClock(revision int64, now time.Time) bool {
 	s := scaleOf(revision)
 	return revision+revisionStep+s.perSecond >= s.revisionAt(now)
-}
-
-// RefuseLowID returns the error for a point ID that contradicts HighFlag. high is an ID of the same
-// state on the high scale.
-func RefuseLowID(high fmt.Stringer) error {
-	return fmt.Errorf("a point ID fixes the revisions, so --%s needs another one: give all machines --at=%s",
-		HighFlag, high)
 }
 
 // freshFor is how long the restores of all machines may take. An older point ID is probably that of

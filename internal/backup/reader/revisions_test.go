@@ -18,9 +18,9 @@ func TestChooseFileBump(t *testing.T) {
 		40_000, usualScale().revisionAt(noon), usualScale().revisionAt(noon.Add(20*time.Minute)) + 7,
 		noon.UnixMicro(), noon.Add(20*time.Minute).UnixMicro() + 7,
 	} {
-		highest := ChooseFileBump(revision, 0, false, noon)
+		highest := ChooseFileBump(revision, 0, noon)
 		for now := noon.Add(time.Second); now.Before(noon.Add(4 * time.Hour)); now = now.Add(time.Second) {
-			bump := ChooseFileBump(revision, 0, false, now)
+			bump := ChooseFileBump(revision, 0, now)
 			require.True(t, bump > highest || IsAheadOfClock(revision, now), "revision %d at %v", revision, now)
 			highest = max(highest, bump)
 		}

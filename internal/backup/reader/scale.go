@@ -45,9 +45,6 @@ func (s scale) bumpAbove(revision, lowest int64) int64 {
 	return ((lowest-revision)/s.perSecond + 1) * s.perSecond
 }
 
-// HighFlag is the name of the flag that chooses a point ID on the high scale.
-const HighFlag = "high-revisions"
-
 // ExplainScale returns the warning for a restored cluster that begins at the revision first, or ""
 // if there is no reason for one.
 func ExplainScale(first int64) string {
@@ -55,5 +52,5 @@ func ExplainScale(first int64) string {
 		return ""
 	}
 	return "revisions are above 10^14, so clients in Lua, such as APISIX, can miss events. " +
-		"CHANGELOG.md#high-revisions says how to lower them."
+		"To lower them, move the keys to a new cluster with \"dolmen export\" and \"dolmen import\"."
 }

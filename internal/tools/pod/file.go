@@ -87,9 +87,8 @@ func (r *fileRestore) checkBackup(ctx context.Context) error {
 	}
 
 	// "snapshot verify" knows only the clock, and the archive can be ahead of that.
-	const high = false
 	fresh := r.id
-	fresh.Bump = reader.ChooseFileBump(r.id.Revision, archived, high, time.Now())
+	fresh.Bump = reader.ChooseFileBump(r.id.Revision, archived, time.Now())
 	r.lg.Info("the backup has reached the revisions of this point ID",
 		zap.String("advice", "to restore the file with higher revisions, set restore.point="+fresh.String()))
 	return errUsed

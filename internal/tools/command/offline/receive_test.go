@@ -2,15 +2,12 @@ package offline
 
 import (
 	"bytes"
-	"encoding/json"
 	"os"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/backup/reader"
-	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
@@ -41,14 +38,4 @@ func TestSnapshotReceive(t *testing.T) {
 		require.Equal(t, tc.status, c.Run(cmd).Status, c.Errs.String())
 		require.Contains(t, c.Out.String()+c.Errs.String(), tc.want)
 	}
-}
-
-func TestVerifyPrintsHighPoint(t *testing.T) {
-	c := call(t, command.StatusOK, "snapshot", "verify", snapshotFile(t), "--high-revisions", "--json")
-	var record struct {
-		Point string `json:"point_id"`
-	}
-	require.NoError(t, json.Unmarshal(c.Out.Bytes(), &record))
-	point, _ := snapfile.ParsePointID(record.Point)
-	require.True(t, reader.IsHigh(point.FirstRevision()), record.Point)
 }

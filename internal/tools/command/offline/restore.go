@@ -348,8 +348,6 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 	case (hasPoint || f.dryRun || f.keep) && bumps:
 		return errors.New("--bump-revision and --mark-compacted cannot be used with --at, --dry-run or " +
 			"--keep-revisions; without them, the revisions are raised as far as needed")
-	case f.source.WantsHigh() && (bumps || f.keep):
-		return fmt.Errorf("--%s cannot be used with --bump-revision or --keep-revisions", reader.HighFlag)
 	case hasPoint && !isFile(from): // a restore from an archive, which may use all remaining flags
 		return nil
 	case !isFile(from) && (strings.Contains(from, "://") || fileExists(from)):

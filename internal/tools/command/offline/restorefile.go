@@ -30,21 +30,19 @@ func (f *restoreFlags) fileAt() string {
 
 // newFilePoint returns a fresh point ID for a snapshot file. The other arguments are as for
 // reader.ChooseFileBump.
-func newFilePoint(c *etcdfile.Contents, archived int64, high bool, now time.Time) snapfile.PointID {
+func newFilePoint(c *etcdfile.Contents, archived int64, now time.Time) snapfile.PointID {
 	point := snapfile.PointOf(c)
-	point.Bump = reader.ChooseFileBump(point.Revision, archived, high, now)
+	point.Bump = reader.ChooseFileBump(point.Revision, archived, now)
 	return point
 }
 
 // chooseFilePoint returns the point ID for restoring a snapshot file with the contents c. at is the
 // value of --at. For "latest" or "now", it makes a new ID, whose bump (the amount by which the
 // restore raises the revision) depends on the time now. Any other value must be a point ID that was
-// made for the same data. archived and high are as for reader.ChooseFileBump. After an error the
+// made for the same data. archived is as for reader.ChooseFileBump. After an error the
 // caller must not use the returned ID.
-func chooseFilePoint(
-	c *etcdfile.Contents, at string, archived int64, high bool, now time.Time,
-) (snapfile.PointID, error) {
-	ofFile := newFilePoint(c, archived, high, now)
+func chooseFilePoint(c *etcdfile.Contents, at string, archived int64, now time.Time) (snapfile.PointID, error) {
+	ofFile := newFilePoint(c, archived, now)
 	if isLatest(at) {
 		return ofFile, nil
 	}
@@ -57,8 +55,6 @@ func chooseFilePoint(
 	case !given.HasSameData(ofFile):
 		return given, fmt.Errorf("--at=%s is the ID of other data, at revision %d, and this file has revision %d; "+
 			"copy the same file to all machines", at, given.Revision, ofFile.Revision)
-	case high && !reader.IsHigh(given.FirstRevision()):
-		return given, reader.RefuseLowID(ofFile)
 	}
 	return given, nil
 }
@@ -144,7 +140,7 @@ func (f *restoreFlags) findFilePoint(
 		archived, timelines = a.HighestRevision(), a.Catalog.Timelines
 	}
 	now := time.Now()
-	id, err := chooseFilePoint(c, f.fileAt(), archived, f.source.WantsHigh(), now)
+	id, err := chooseFilePoint(c, f.fileAt(), archived, now)
 	if err != nil {
 		return id, err
 	}
@@ -159,7 +155,7 @@ func (f *restoreFlags) findFilePoint(
 	}
 
 	if use := reader.ExplainUse(timelines, id.String(), id.FirstRevision()); use != "" {
-		fresh := newFilePoint(c, archived, f.source.WantsHigh(), now)
+		fresh := newFilePoint(c, archived, now)
 		return id, f.requireLateFounder(ctx, p, m, use, id, fresh)
 	}
 
@@ -239,10 +235,9 @@ func (f *restoreFlags) warnOfDamage(p *command.Process, exported exportedMember)
 	f.damageWarning = fmt.Sprintf("%s. The restore stops there, at revision %d, and lacks any later writes. "+
 		"The original is unchanged.", exported.damage, exported.revision)
 	if f.bump == 0 && f.keep {
-		const high = false
 		f.damageWarning += fmt.Sprintf(" Clients may have seen later revisions. So that none is used twice, restore "+
 			"into an empty directory with --bump-revision=%d --mark-compacted.",
-			reader.ChooseFileBump(exported.revision, 0, high, time.Now()))
+			reader.ChooseFileBump(exported.revision, 0, time.Now()))
 	}
 	fmt.Fprintln(p.Stderr, "Warning:", f.damageWarning)
 }

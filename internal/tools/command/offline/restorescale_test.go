@@ -22,7 +22,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
-// A restore stays below 10^14, unless it is told to keep the scale of earlier versions.
+// A restore stays below 10^14, unless its point ID has 16 digits.
 func TestRestoreScales(t *testing.T) {
 	slowtest.Skip(t)
 	restore := func(args ...string) (r restoredPoint) {
@@ -30,25 +30,22 @@ func TestRestoreScales(t *testing.T) {
 		require.NoError(t, json.Unmarshal(c.Out.Bytes(), &r))
 		return r
 	}
-	seen := time.Now().Add(-time.Second).UnixMicro()
 	dir, _ := recordArchive(t)
 	file := snapshotFile(t)
 
+	var low restoredPoint
 	for _, from := range []string{dir, file} {
-		low := restore(from, "--at=latest")
+		low = restore(from, "--at=latest")
 		require.Less(t, low.Revision, int64(1e14))
 		require.Empty(t, low.Warning)
-
-		id := printedID(t, restoreWith(t, command.StatusFailed, nil, from, "--at="+low.Point, "--high-revisions"))
-		for _, at := range []string{"latest", id} {
-			high := restore(from, "--at="+at, "--high-revisions")
-			require.Greater(t, high.Revision, seen)
-			require.Contains(t, high.Warning, "APISIX")
-		}
 	}
 
-	require.Greater(t, restore(file, "--high-revisions").Revision, seen)
-	restoreWith(t, command.StatusUsage, nil, file, "--high-revisions", "--keep-revisions")
+	id, ok := snapfile.ParsePointID(low.Point)
+	require.True(t, ok)
+	id.Bump = time.Now().Unix() * 1e6
+	high := restore(file, "--at="+id.String())
+	require.Greater(t, high.Revision, id.Bump)
+	require.Contains(t, high.Warning, "APISIX")
 }
 
 // A watch that has seen writes which the restore loses is canceled, and does not skip new writes.

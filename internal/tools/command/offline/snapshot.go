@@ -11,7 +11,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
@@ -103,7 +102,7 @@ verify".`,
 
 // verifyCommand returns the command "snapshot verify".
 func verifyCommand(p *command.Process) *cobra.Command {
-	var skipHash, high bool
+	var skipHash bool
 	var form command.Format
 	cmd := &cobra.Command{
 		Use:   "verify FILE",
@@ -132,7 +131,7 @@ Helm chart, set the value restore.point to this ID. Each ID is good for one rest
 				text := describeSnapshot(path, found, verifyChecksum)
 				if verifyChecksum { // pods accept no file without a checksum
 					const archived = 0 // the pods compare the ID with their archive
-					record.Point = newFilePoint(found, archived, high, time.Now()).String()
+					record.Point = newFilePoint(found, archived, time.Now()).String()
 					text += fmt.Sprintf("Point ID: %s\n", record.Point)
 				}
 				return form.Print(p.Stdout, record, text)
@@ -142,8 +141,6 @@ Helm chart, set the value restore.point to this ID. Each ID is good for one rest
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	cmd.Flags().BoolVar(&skipHash, "skip-hash-check", false,
 		"do not check the checksum: a copy of an etcd member's own file has none")
-	cmd.Flags().BoolVar(&high, reader.HighFlag, false,
-		"print a point ID for a cluster whose clients have seen revisions of 16 digits")
 	return cmd
 }
 
