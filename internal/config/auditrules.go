@@ -8,7 +8,7 @@ import (
 	"unicode"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 )
 
 // checkAuditRules returns ErrUnprotected for a rule that would probably match no key.
@@ -63,9 +63,9 @@ func adviseOnAuditRule(rule string) string {
 	case rule:
 		return ""
 	case "":
-		return telemetry.ReplaceUnprintable(fmt.Sprintf("Instead of %s, set --audit-level=%s", rule, lastLevel))
+		return display.ReplaceUnprintable(fmt.Sprintf("Instead of %s, set --audit-level=%s", rule, lastLevel))
 	default:
-		return telemetry.ReplaceUnprintable(fmt.Sprintf("Instead of %s, write %s%s", rule, corrected, remark))
+		return display.ReplaceUnprintable(fmt.Sprintf("Instead of %s, write %s%s", rule, corrected, remark))
 	}
 }
 

@@ -8,9 +8,9 @@ import (
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/protocol"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // AdaptToMember adapts a report to the console of a member, which has no flags for endpoints and
@@ -44,7 +44,7 @@ func (r *Report) AdaptToMember(isUntrusted func(*Member) bool) {
 	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
 		r.Problems = append(r.Problems, Reported{
 			Problem: "not-checked", Severity: Note,
-			Sentence: "this console does not check " + telemetry.ReplaceUnprintable(NameMembers(byReason[reason])) +
+			Sentence: "this console does not check " + display.ReplaceUnprintable(NameMembers(byReason[reason])) +
 				": " + reason,
 			Advice: "A member that stops is still reported. To check its disk, lag and certificates too, " +
 				"open its own console, or run dolmen console",

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 )
 
 // settingsProblems returns the problems with settings that are invalid, wait for a restart, or
@@ -25,7 +25,7 @@ func settingsProblems() []Problem {
 		found:  func(_ *Cluster, m *Member) bool { return m.Page != nil && len(m.Page.AwaitRestart) > 0 },
 		explain: func(_ *Cluster, m *Member) Text {
 			return Text{Sentence: "the configuration file of {member} has changes that wait for a restart: " +
-				telemetry.ReplaceUnprintable(strings.Join(m.Page.AwaitRestart, ", "))}
+				display.ReplaceUnprintable(strings.Join(m.Page.AwaitRestart, ", "))}
 		},
 	}, {
 		// It is only a note, because etcd ignores such keys too, and installers write some.
@@ -34,7 +34,7 @@ func settingsProblems() []Problem {
 		found:  func(_ *Cluster, m *Member) bool { return m.Page != nil && len(m.Page.ConfigSlips) > 0 },
 		explain: func(_ *Cluster, m *Member) Text {
 			return Text{Sentence: "in the settings of {member}, " +
-				telemetry.ReplaceUnprintable(strings.Join(m.Page.ConfigSlips, ", and "))}
+				display.ReplaceUnprintable(strings.Join(m.Page.ConfigSlips, ", and "))}
 		},
 	}, {
 		Key: "audit-ended", Severity: Warning, Alert: "DolmenAuditEnded", Page: "runbook.md#dolmenauditended",
@@ -67,7 +67,7 @@ func explainDifferentSettings(c *Cluster, m *Member) Text {
 
 	rules, reload := "", ""
 	if slices.ContainsFunc(t.settings, func(s Setting) bool { return s.Flag == flag }) {
-		rules = fmt.Sprintf(`: its --%s is "%s"`, flag, telemetry.ReplaceUnprintable(m.settings[flag]))
+		rules = fmt.Sprintf(`: its --%s is "%s"`, flag, display.ReplaceUnprintable(m.settings[flag]))
 		if len(t.settings) == 1 {
 			reload = ". If it has a configuration file, change " + flag + " there instead, which needs no restart"
 		}

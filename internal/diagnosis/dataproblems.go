@@ -6,9 +6,9 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 const (
@@ -172,7 +172,7 @@ func (c *Cluster) defragmentCommand() string {
 	for _, m := range members {
 		urls = append(urls, cmp.Or(m.OwnAddress, m.Address))
 	}
-	endpoints := telemetry.ShellLine(strings.Join(urls, ","))
+	endpoints := display.ShellLine(strings.Join(urls, ","))
 	return "dolmen ctl --endpoints=" + endpoints + "{flags}{user} defrag" + longTimeout
 }
 

@@ -5,9 +5,9 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/protocol"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // lostFileProblems returns the problems of members that run without their files, or beside old
@@ -47,7 +47,7 @@ func lostFileProblems() []Problem {
 		found: func(_ *Cluster, m *Member) bool { return m.Page != nil && len(m.Page.OldCopies) > 0 },
 		explain: func(_ *Cluster, m *Member) Text {
 			return Text{Sentence: "{member} keeps data from before it was removed and added again, in " +
-				telemetry.ReplaceUnprintable(strings.Join(m.Page.OldCopies, " and "))}
+				display.ReplaceUnprintable(strings.Join(m.Page.OldCopies, " and "))}
 		},
 	}}
 }
@@ -58,7 +58,7 @@ func explainLastCopy(c *Cluster, _ *Member) Text {
 	restore := "Otherwise, restore the cluster from that snapshot, unless a majority of the members still has its files"
 	if unheard := slices.DeleteFunc(c.Voters(), (*Member).IsChecked); len(unheard) > 0 {
 		restore = "Do not restore the snapshot yet: it can lack writes that others have. First start " +
-			telemetry.ReplaceUnprintable(NameMembers(unheard)) + ", or find out why there is no answer, " +
+			display.ReplaceUnprintable(NameMembers(unheard)) + ", or find out why there is no answer, " +
 			"and run `dolmen status` again. Restore only if that data is gone for good"
 	}
 	return Text{

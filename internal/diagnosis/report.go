@@ -6,8 +6,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/protocol"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Caller says how an operator has reached a cluster. Suggested commands reach it in the same way.
@@ -21,7 +21,7 @@ type Caller struct {
 
 // UserFlag returns the flag for a user, quoted for a shell. The command then asks for the
 // password.
-func UserFlag(name string) string { return " --user=" + telemetry.ShellLine(name) }
+func UserFlag(name string) string { return " --user=" + display.ShellLine(name) }
 
 // Report is what a Caller is told about a cluster.
 type Report struct {
@@ -88,7 +88,7 @@ func (p *Reported) Headline() string { return strings.ToUpper(p.Sentence[:1]) + 
 // Report describes what is wrong with a cluster. It fills in the placeholders, so the commands are
 // ready to run. A problem without a command of its own gets "dolmen status".
 func (c *Caller) Report(cluster *Cluster) *Report {
-	printable := telemetry.ReplaceUnprintable
+	printable := display.ReplaceUnprintable
 
 	all := []Reported{}
 	for _, f := range cluster.Diagnose() {
@@ -97,7 +97,7 @@ func (c *Caller) Report(cluster *Cluster) *Report {
 
 		// Values in sentences only have to be printable. In commands, they are quoted for a shell.
 		inSentence := c.placeholders(cluster, f, printable)
-		inCommand := c.placeholders(cluster, f, func(word string) string { return telemetry.ShellLine(word) })
+		inCommand := c.placeholders(cluster, f, func(word string) string { return display.ShellLine(word) })
 		claim, reason := inSentence.Replace(f.Sentence), printable(f.reason)
 		r := Reported{
 			Problem:  f.Key,

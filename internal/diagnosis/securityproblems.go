@@ -5,8 +5,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/protocol"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // refusalProblems returns the problems of members that do not accept each other's certificates.
@@ -35,7 +35,7 @@ func refusalProblems() []Problem {
 				reason: reason,
 				Advice: "Correct the file of its --peer-cert-file, and of --peer-client-cert-file if it has one. " +
 					"If they are right, correct the --peer-trusted-ca-file of " +
-					telemetry.ReplaceUnprintable(NameMembers(refusers)) + ". That needs no restart. " +
+					display.ReplaceUnprintable(NameMembers(refusers)) + ". That needs no restart. " +
 					"Restart no member before, because only the open connections still work" + restart,
 			}
 		},

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/protocol"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // keepFlag is the only setting whose value can be doubtful: not what the operator has meant. Such a
@@ -63,7 +63,7 @@ func NewSetting(flag, value string) Setting {
 
 // Line returns the setting as a line of an environment file of systemd.
 func (s Setting) Line() string {
-	value := telemetry.ReplaceUnprintable(s.Value)
+	value := display.ReplaceUnprintable(s.Value)
 	if strings.ContainsAny(value, " \"'\\$`#;&|<>()*") {
 		value = `"` + strings.NewReplacer(`\`, `\\`, `"`, `\"`, `$`, `\$`, "`", "\\`").Replace(value) + `"`
 	}

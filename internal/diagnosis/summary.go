@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 )
 
 const (
@@ -130,7 +130,7 @@ func shortenList(parts []string) []string {
 func nameFirst(members []*Member) string {
 	var names []string
 	for _, m := range members[:min(len(members), maxNamed)] {
-		names = append(names, telemetry.ReplaceUnprintable(m.Label()))
+		names = append(names, display.ReplaceUnprintable(m.Label()))
 	}
 	if len(members) > maxNamed {
 		return strings.Join(names, ", ") + " and others"

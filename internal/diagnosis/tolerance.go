@@ -5,8 +5,8 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Tolerance says whether a cluster survives the next failure. A member or a link whose state is
@@ -63,7 +63,7 @@ func (t *Tolerance) String() string {
 	if len(names) > 0 {
 		stoppable = "Safe to stop, one at a time: " + strings.Join(names, ", ")
 	}
-	return telemetry.ReplaceUnprintable(text + ". " + stoppable + ".")
+	return display.ReplaceUnprintable(text + ". " + stoppable + ".")
 }
 
 // Tolerance returns the failure tolerance of the cluster.

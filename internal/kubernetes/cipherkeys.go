@@ -8,7 +8,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 )
 
 // A value has only the name of its encryption key, and operators reuse names. But they cannot give
@@ -24,7 +24,7 @@ func findCipherKey(value []byte) string {
 	if envelope, isKMS := bytes.CutPrefix(value, []byte("k8s:enc:"+label+":")); isKMS &&
 		strings.HasPrefix(label, kmsV2) {
 		const keyID = 2 // the field of EncryptedObject
-		return label + ":" + telemetry.QuoteUnprintable(string(findBytes(envelope, keyID)))
+		return label + ":" + display.QuoteUnprintable(string(findBytes(envelope, keyID)))
 	}
 	return label
 }

@@ -14,7 +14,7 @@ import (
 
 	"google.golang.org/protobuf/encoding/protowire"
 
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 )
 
 // fieldTable has a line for each kind and each message of Kubernetes:
@@ -239,7 +239,7 @@ func guessValue(r record) any {
 	switch {
 	case !r.isBytes:
 		return int64(r.integer)
-	case telemetry.IsText(r.bytes):
+	case display.IsText(r.bytes):
 		return string(r.bytes)
 	}
 	return r.bytes

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 )
 
 // DefaultRegistry is the prefix of kube-apiserver's keys, unless it has --etcd-prefix.
@@ -85,7 +85,7 @@ func (n objectName) qualified() string {
 
 // String returns "Pod kube-system/coredns".
 func (n objectName) String() string {
-	return telemetry.QuoteUnprintable(describeResource(n.resource) + " " + n.qualified())
+	return display.QuoteUnprintable(describeResource(n.resource) + " " + n.qualified())
 }
 
 // typed returns the name as users give it to kubectl: "pod/coredns".

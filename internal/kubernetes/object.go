@@ -14,7 +14,7 @@ import (
 
 	"google.golang.org/protobuf/encoding/protowire"
 
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 )
 
 // Object names an object of Kubernetes.
@@ -34,7 +34,7 @@ func (o *Object) String() string {
 	if o.Namespace != "" {
 		name = o.Namespace + "/" + name
 	}
-	return telemetry.QuoteUnprintable(o.Kind + " " + name)
+	return display.QuoteUnprintable(o.Kind + " " + name)
 }
 
 // Identify returns the API version, kind, namespace and name of the Kubernetes object that value

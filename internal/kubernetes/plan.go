@@ -8,7 +8,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 )
 
 // Plan is what remains to be done for a Recovery. It treats a terminating object as gone.
@@ -364,7 +364,7 @@ func (p *planner) restore(w *Write, o *oldObject, edits ...fieldEdit) bool {
 func (p *planner) newPut(n objectName, value []byte) Put {
 	return Put{
 		Key: p.key(n), Value: value, IsOutside: !p.selection.includes(n),
-		Kind: telemetry.QuoteUnprintable(describeResource(n.resource)), Object: n.String(),
+		Kind: display.QuoteUnprintable(describeResource(n.resource)), Object: n.String(),
 	}
 }
 
@@ -417,7 +417,7 @@ func (p *planner) addGeneralNotes() {
 		}
 		for _, finalizer := range o.finalizers {
 			note := newRemark(o.objectName, FinalizerRan, finalizer)
-			note.Object = telemetry.QuoteUnprintable(describeResource(o.resource))
+			note.Object = display.QuoteUnprintable(describeResource(o.resource))
 			if isCustom(o.resource) && !isNoted[note] {
 				isNoted[note] = true
 				p.plan.Notes = append(p.plan.Notes, note)

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 )
 
 // registryFolders are the folders in which distributions of Kubernetes keep their objects.
@@ -60,5 +60,5 @@ func FindEncryption(value []byte) string {
 	if len(parts) < 4 {
 		return "?"
 	}
-	return telemetry.QuoteUnprintable(string(bytes.Join(parts[:3], []byte(":"))))
+	return display.QuoteUnprintable(string(bytes.Join(parts[:3], []byte(":"))))
 }

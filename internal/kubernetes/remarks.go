@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 )
 
 // Remark tells the user something about one object.
@@ -16,7 +16,7 @@ type Remark struct {
 }
 
 func newRemark(n objectName, reason Reason, detail string) Remark {
-	return Remark{n.String(), reason, telemetry.QuoteUnprintable(detail)}
+	return Remark{n.String(), reason, display.QuoteUnprintable(detail)}
 }
 
 func (r Remark) String() string {

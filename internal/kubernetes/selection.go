@@ -7,8 +7,8 @@ import (
 	"path"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/input"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Selection names objects as kubectl does: a namespace, a kind with its definition, or one object.
@@ -75,7 +75,7 @@ func (s Selection) String() string {
 	if s.namespace != "" {
 		parts = append(parts, "namespace "+s.namespace)
 	}
-	return telemetry.QuoteUnprintable(strings.Join(parts, " in "))
+	return display.QuoteUnprintable(strings.Join(parts, " in "))
 }
 
 // Registry returns the prefix of all keys of Kubernetes.

@@ -1,5 +1,5 @@
 // Package telemetry writes a member's structured log in etcd's format, exports traces of requests,
-// and counts the requests for "dolmen top". It also makes text from users safe to print.
+// and counts the requests for "dolmen top".
 package telemetry
 
 import (

@@ -5,12 +5,12 @@ import (
 	"cmp"
 	"encoding/json"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
-	"unicode"
+
+	"github.com/dolmen-io/dolmen/internal/base/display"
 )
 
 const (
@@ -438,7 +438,9 @@ func KeyPrefix(key []byte) string {
 }
 
 // printableName returns the first maxName bytes of a name, in a form that a terminal can show.
-func printableName(b []byte) string { return ReplaceUnprintable(string(b[:min(len(b), maxName)])) }
+func printableName(b []byte) string {
+	return display.ReplaceUnprintable(string(b[:min(len(b), maxName)]))
+}
 
 // cloneIfReplaced returns a copy of the first maxName bytes of a name, nil if its printable form
 // has the same bytes.
@@ -447,28 +449,6 @@ func cloneIfReplaced(name []byte, printable string) []byte {
 		return bytes.Clone(name)
 	}
 	return nil
-}
-
-// ReplaceUnprintable replaces the characters of a name that could move a terminal's cursor, color
-// its screen or begin a new column. This is necessary because clients choose the names.
-func ReplaceUnprintable(name string) string {
-	return strings.Map(func(r rune) rune {
-		if !unicode.IsGraphic(r) {
-			return unicode.ReplacementChar
-		}
-		return r
-	}, name)
-}
-
-// QuoteUnprintable returns a name in quotes, with escape sequences, if it has characters that are
-// not printable. Otherwise it returns the name.
-func QuoteUnprintable(name string) string {
-	for _, r := range name {
-		if r == unicode.ReplacementChar || !unicode.IsPrint(r) {
-			return strconv.Quote(name)
-		}
-	}
-	return name
 }
 
 // Merge combines the pages of several members into one. It adds the numbers of each name, and lists

@@ -13,9 +13,9 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Withdrawn has the credentials that are valid in a restored state, and were withdrawn after it.
@@ -32,14 +32,14 @@ type Withdrawn struct {
 func (w Withdrawn) Describe() (text string) {
 	for _, r := range w.Revocations {
 		text += fmt.Sprintf("The certificates for %s were revoked later, at %s, and stay revoked. To lift that: %s\n",
-			telemetry.ShellLine(r.Name), when.When{Time: r.Time.Local().Truncate(time.Second)},
-			telemetry.ShellLine("dolmen", "certs", "unrevoke", r.Name, "--keep", "FILE"))
+			display.ShellLine(r.Name), when.When{Time: r.Time.Local().Truncate(time.Second)},
+			display.ShellLine("dolmen", "certs", "unrevoke", r.Name, "--keep", "FILE"))
 	}
 	if len(w.DeletedUsers) > 0 {
-		text += "These users were deleted later, and are back: " + telemetry.ShellLine(w.DeletedUsers...) + "\n"
+		text += "These users were deleted later, and are back: " + display.ShellLine(w.DeletedUsers...) + "\n"
 	}
 	if len(w.ChangedPasswords) > 0 {
-		text += "These users have their old passwords again: " + telemetry.ShellLine(w.ChangedPasswords...) + "\n"
+		text += "These users have their old passwords again: " + display.ShellLine(w.ChangedPasswords...) + "\n"
 	}
 	return text
 }

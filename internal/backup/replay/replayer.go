@@ -6,13 +6,13 @@ import (
 	"errors"
 	"fmt"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
 const (
@@ -359,7 +359,7 @@ func (r *replayer) finish(ctx context.Context) error {
 	if r.last.Index < r.end.Index {
 		return fmt.Errorf(
 			"the archive ends at entry %d, before entry %d; list its contents with: dolmen backup list %s",
-			r.last.Index, r.end.Index, telemetry.ShellLine(fmt.Sprint(r.Target)))
+			r.last.Index, r.end.Index, display.ShellLine(fmt.Sprint(r.Target)))
 	}
 
 	if err := r.removeCompacted(ctx); err != nil {

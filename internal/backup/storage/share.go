@@ -8,9 +8,9 @@ import (
 	"strconv"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // checkMounted returns an error if the system lists a mount for the directory that is not mounted.
@@ -25,9 +25,9 @@ func (d *directory) checkMounted() error {
 		return nil
 	}
 
-	command := telemetry.ShellLine("mount", missing.At)
+	command := display.ShellLine("mount", missing.At)
 	if isUnit := filepath.Ext(missing.File) != ""; isUnit {
-		command = telemetry.ShellLine("systemctl", "start", filepath.Base(missing.File))
+		command = display.ShellLine("systemctl", "start", filepath.Base(missing.File))
 	}
 	return fmt.Errorf("%w: %s is not mounted, although %s lists it; run `%s`, or remove that entry if it is outdated",
 		archive.ErrUnavailable, missing.At, missing.File, command)
@@ -48,7 +48,7 @@ func describeOwner(path string) string {
 	// Both programs keep the environment, which has the settings. sudo would drop it.
 	become := fmt.Sprintf("setpriv --reuid=%d --regid=%d --clear-groups", owner.UID, owner.GID)
 	if named, err := user.LookupId(strconv.Itoa(owner.UID)); err == nil {
-		become = telemetry.ShellLine("runuser", "-u", named.Username, "--")
+		become = display.ShellLine("runuser", "-u", named.Username, "--")
 	}
 	return fmt.Sprintf("; %s, and root has no rights there, as is usual with NFS; put `%s` before the command",
 		owner, become)

@@ -27,9 +27,9 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/protocol"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Access has the endpoints, certificates and user with which a tool connects to a cluster.
@@ -116,7 +116,7 @@ func (a *Access) HasFiles() bool { return a.CACert != "" || a.Cert != "" || a.Ke
 // CommandLine returns a command of dolmen for the same endpoints. flags are the other flags for the
 // access, quoted for a shell.
 func (a *Access) CommandLine(words, flags string) string {
-	return "dolmen " + words + " --endpoints=" + telemetry.ShellLine(strings.Join(a.Endpoints, ",")) + flags
+	return "dolmen " + words + " --endpoints=" + display.ShellLine(strings.Join(a.Endpoints, ",")) + flags
 }
 
 // NameCluster returns the words by which a question before a change names the cluster.

@@ -7,12 +7,12 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Contact is a member to which an operator can send a command.
@@ -37,7 +37,7 @@ func (c Contact) Command(cfg *config.Config, words ...string) string {
 	if c.HasUsers && cfg.ClusterKey() == "" { // with the key, a command acts as root
 		words = append(words, "--user=root")
 	}
-	return "`" + telemetry.ShellLine(words...) + "`"
+	return "`" + display.ShellLine(words...) + "`"
 }
 
 // clientTLSFlags returns the TLS flags with which a command on this machine can reach the client
@@ -108,5 +108,5 @@ func AddWayBack(cfg *config.Config, err error) error {
 		command = append(command, "--wal-dir", absolute(cfg.WALDir))
 	}
 	return fmt.Errorf("%w; Dolmen has converted the data directory, so before you start etcd on it again, run: %s",
-		err, telemetry.ShellLine(command...))
+		err, display.ShellLine(command...))
 }

@@ -12,12 +12,12 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -278,10 +278,10 @@ func (s Starter) findOtherCluster(
 func (s Starter) explainAlone(conflict, override string) error {
 	// The data directory itself may be a mount point, which cannot be renamed.
 	dir := absolute(s.memberDir())
-	move := telemetry.ShellLine("mv", dir, dir+".alone")
+	move := display.ShellLine("mv", dir, dir+".alone")
 	if s.Config.WALDir != "" {
 		log := absolute(s.Config.WALDir)
-		move = telemetry.ShellLine("mv", log, log+".alone") + " && " + move
+		move = display.ShellLine("mv", log, log+".alone") + " && " + move
 	}
 	return fmt.Errorf("%w: %s has a cluster of only this member, but %s. If you do not need its data, as after a "+
 		"first start without settings, run `%s` and start the member again. To keep it as a cluster of its own, %s",

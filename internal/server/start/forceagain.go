@@ -10,10 +10,10 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // forceAction is what a start does about --force-new-cluster.
@@ -126,7 +126,7 @@ const forceAgainAdvice = "if the majority is lost for good, stop the other membe
 // adviseForceAgain adds a way that changes no settings to forceAgainAdvice. It is not for an
 // interrupted member, whose record keeps it out of its old cluster.
 func (s Starter) adviseForceAgain() string {
-	return forceAgainAdvice + "; with a shell, you can run `" + telemetry.ShellLine("rm", s.ForceRecordPath()) +
+	return forceAgainAdvice + "; with a shell, you can run `" + display.ShellLine("rm", s.ForceRecordPath()) +
 		"` instead: the member then exits if it runs, and its next start with the flag forces the cluster"
 }
 

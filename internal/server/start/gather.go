@@ -23,6 +23,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/config"
@@ -305,7 +306,7 @@ func (g *gathering) explainBackup(founders []Founder) string {
 		return strings.Join(cluster, ", ") + " to restore the backup or to found a cluster"
 	}
 
-	restore := telemetry.ShellLine("dolmen", "snapshot", "restore", g.Config.Backup.To, "--at", "latest",
+	restore := display.ShellLine("dolmen", "snapshot", "restore", g.Config.Backup.To, "--at", "latest",
 		"--data-dir", absolute(g.Config.DataDir), "--name", g.Config.Name, "--join", strings.Join(join, ","),
 		"--expect", strconv.Itoa(len(join)), "--initial-advertise-peer-urls", own.URL)
 	return fmt.Sprintf("an operator: no machine of --join has data, but %s has the backup of a cluster. If that is "+

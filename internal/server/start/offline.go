@@ -14,10 +14,10 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -131,7 +131,7 @@ func CheckKeyIsPrivate(cfg *config.Config, isInContainer bool) error {
 		return nil
 	}
 	return fmt.Errorf("%w; give the file to the member's user, and run `%s`",
-		ErrKeyIsPublic, telemetry.ShellLine("chmod", "600", absolute(cfg.ClusterKey())))
+		ErrKeyIsPublic, display.ShellLine("chmod", "600", absolute(cfg.ClusterKey())))
 }
 
 // isPublic reports whether all users may read a file, and search each directory above it.

@@ -10,8 +10,8 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // ErrLocksOut refuses a plan after which root or the caller would be no administrator.
@@ -332,4 +332,4 @@ func describe(role string, r Range, access Access) string {
 	return fmt.Sprintf("role %s: %s %s", quote(role), access, strings.Join(words, " "))
 }
 
-func quote(name string) string { return telemetry.ShellLine(name) }
+func quote(name string) string { return display.ShellLine(name) }

@@ -18,10 +18,10 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // EtcdName is the program name under which the program behaves as etcd.
@@ -266,7 +266,7 @@ var clockTime = regexp.MustCompile(`^\d{1,2}:\d\d(:\d\d([.,]\d+)?)?$`)
 func IsClockTime(arg string) bool { return clockTime.MatchString(arg) }
 
 // Quote quotes a key, a value or a name for a shell, which passes on the same bytes.
-func Quote(word string) string { return telemetry.ShellLine(word) }
+func Quote(word string) string { return display.ShellLine(word) }
 
 // ShellQuote joins the arguments of a command line and quotes them for a shell. It hides passwords
 // and private keys in flags, because messages get into logs. Keys, values and the name of a user
@@ -283,7 +283,7 @@ func ShellQuote(args []string) string {
 			shown[i] = arg
 		}
 	}
-	return telemetry.ShellLine(shown...)
+	return display.ShellLine(shown...)
 }
 
 // findOwningFlag guesses which flag args[i] gives a value to, and returns that flag and the value.

@@ -13,8 +13,8 @@ import (
 	"github.com/cheggaaa/pb/v3"
 	"golang.org/x/term"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/units"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Window is a terminal on which a command redraws its output.
@@ -191,7 +191,7 @@ func (b *ProgressBar) Clear() {
 func PrintableLines(text string) string {
 	lines := strings.Split(text, "\n")
 	for i, line := range lines {
-		lines[i] = telemetry.ReplaceUnprintable(strings.ReplaceAll(line, "\t", " "))
+		lines[i] = display.ReplaceUnprintable(strings.ReplaceAll(line, "\t", " "))
 	}
 	return strings.Join(lines, "\n")
 }

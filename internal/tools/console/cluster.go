@@ -11,6 +11,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/authpb"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -99,7 +100,7 @@ func (l language) describeTolerance(t *diagnosis.Tolerance) *toleranceLine {
 		return nil
 	}
 
-	line := &toleranceLine{Limits: telemetry.ReplaceUnprintable(strings.Join(t.Limits, "; "))}
+	line := &toleranceLine{Limits: display.ReplaceUnprintable(strings.Join(t.Limits, "; "))}
 	switch {
 	case t.IsCertain || t.Failures == t.Possible:
 		line.Text = l.say("Failure tolerance: %d.", t.Failures)
@@ -121,7 +122,7 @@ func (l language) describeTolerance(t *diagnosis.Tolerance) *toleranceLine {
 	if t.StoppableReplicas > 0 {
 		names = append(names, l.say("%d read replicas", t.StoppableReplicas))
 	}
-	stoppable := telemetry.ReplaceUnprintable(strings.Join(names, ", "))
+	stoppable := display.ReplaceUnprintable(strings.Join(names, ", "))
 	line.Text += " " + l.say("Safe to stop, one at a time: %s.", cmp.Or(stoppable, l.say("none")))
 	return line
 }
@@ -197,7 +198,7 @@ func (r *reader) readLoad(ctx context.Context) (page, error) {
 	} {
 		table := busiestTable{Title: list.Title}
 		for _, s := range list.stats[:min(len(list.stats), loadRows)] {
-			name := link{Text: telemetry.QuoteUnprintable(s.Name)}
+			name := link{Text: display.QuoteUnprintable(s.Name)}
 			// A prefix links to its keys, unless the member has replaced unprintable bytes in it.
 			// Such a name is no longer the real prefix.
 			if list.namesArePrefixes && !strings.ContainsRune(s.Name, unicode.ReplacementChar) {

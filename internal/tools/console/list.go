@@ -9,8 +9,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 )
 
@@ -188,7 +188,7 @@ func (r *reader) addValues(ctx context.Context, keys []*row) {
 // describeValue adds a key's present state to its row.
 func (r *reader) describeValue(one *row, kv *mvccpb.KeyValue) {
 	value := r.previewStart(one.Key, 0, kv.Value)
-	if one.IsBinary = value.After != "" && !telemetry.IsText(kv.Value); one.IsBinary {
+	if one.IsBinary = value.After != "" && !display.IsText(kv.Value); one.IsBinary {
 		value.After = ""
 	}
 	one.Value, one.Bytes, one.Lease, one.Revision = &value, len(kv.Value), kv.Lease, kv.ModRevision

@@ -5,7 +5,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 )
 
 // quoteName returns a name as printable text. It quotes the name in Go's syntax if it has
@@ -14,7 +14,7 @@ func quoteName(name string) string {
 	if strings.Trim(name, " ") != name || strings.Contains(name, "  ") || unquoteName(name) != name {
 		return strconv.Quote(name)
 	}
-	return telemetry.QuoteUnprintable(name)
+	return display.QuoteUnprintable(name)
 }
 
 // unquoteName is the inverse of quoteName.

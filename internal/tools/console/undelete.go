@@ -14,8 +14,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/undelete"
@@ -182,7 +182,7 @@ func (r *reader) writeAdvice(all []kubernetes.Advice) (written []writtenAdvice) 
 	for _, a := range all[:min(len(all), planRows)] {
 		w := writtenAdvice{Remark: a.Remark}
 		for _, c := range a.Commands[:min(len(a.Commands), planRows)] {
-			line := telemetry.ShellLine(c...)
+			line := display.ShellLine(c...)
 			if c[0] == "undo" {
 				line += r.cluster.ArchiveFlags()
 			}

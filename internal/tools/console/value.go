@@ -12,8 +12,8 @@ import (
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/diff"
 )
 
@@ -47,7 +47,7 @@ func (v storedValue) isOfKubernetes() bool { return v.Object != "" || v.Encrypti
 // Exact returns the value in base64, for the button that copies it. The page's text may be
 // formatted, and HTML changes line ends. It returns "" for a value that is no text, or is large.
 func (v storedValue) Exact() string {
-	if len(v.bytes) > maxEdit || !telemetry.IsText(v.bytes) {
+	if len(v.bytes) > maxEdit || !display.IsText(v.bytes) {
 		return ""
 	}
 	return base64.StdEncoding.EncodeToString(v.bytes)
@@ -69,7 +69,7 @@ func (v storedValue) checkEditable() error {
 		return requestError{status, errors.New("the console does not change Kubernetes objects; use kubectl")}
 	case len(v.bytes) > maxEdit:
 		return requestError{status, errors.New("the console changes no value above 256 KiB")}
-	case !telemetry.IsText(v.bytes):
+	case !display.IsText(v.bytes):
 		return requestError{status, errors.New("the console does not change this value, because it is no plain text")}
 	case hasMixedLineEnds(v.bytes):
 		return requestError{
@@ -127,7 +127,7 @@ func (v storedValue) listViews() []string {
 		return []string{viewObject, viewYAML, viewJSON, viewText, viewHex}
 	case isJSON(v.bytes):
 		return []string{viewJSON, viewYAML, viewText, viewHex}
-	case telemetry.IsText(v.bytes):
+	case display.IsText(v.bytes):
 		return []string{viewText, viewHex}
 	}
 	return []string{viewHex, viewText}
@@ -166,7 +166,7 @@ func (r *reader) show(v storedValue, view string) shownValue {
 		shown.Text = hex.Dump(v.bytes[:min(len(v.bytes), maxBytes)])
 	} else {
 		shown.Text = replaceHidden(v.bytes[:min(len(v.bytes), maxBytes)])
-		if !telemetry.IsText(v.bytes) {
+		if !display.IsText(v.bytes) {
 			shown.Notes = append(shown.Notes, r.say("Characters that cannot be shown are replaced by \uFFFD."))
 		}
 	}
@@ -263,7 +263,7 @@ func flatten(text []byte, from, to int) string {
 // replaceHidden returns a text without characters that a browser would not show.
 func replaceHidden(text []byte) string {
 	return strings.Map(func(r rune) rune {
-		if telemetry.IsHidden(r) {
+		if display.IsHidden(r) {
 			return unicode.ReplacementChar
 		}
 		return r

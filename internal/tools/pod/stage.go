@@ -13,11 +13,11 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/datadir/seed"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // errUsed says that a restore of the point would hand out revisions a second time.
@@ -116,7 +116,7 @@ func (r *restore) openArchive(ctx context.Context, url string) (*reader.Archive,
 type verifyCall struct{ url, point string }
 
 func (c verifyCall) With(argument string) string {
-	return telemetry.ShellLine("dolmen", "backup", "verify", c.url, "--at="+c.point, argument)
+	return display.ShellLine("dolmen", "backup", "verify", c.url, "--at="+c.point, argument)
 }
 
 func (c verifyCall) WithFlag(name, value string) string { return c.With("--" + name + "=" + value) }

@@ -15,10 +15,10 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 const (
@@ -315,7 +315,7 @@ func (c *replacer) choose(v *clusterView, name string) error {
 	if at := slices.IndexFunc(v.members, membership.Member.IsBeingReplaced); at >= 0 && !c.begun {
 		unfinished := v.members[at].Label()
 		return fmt.Errorf("members are replaced one at a time; first complete the replacement of %s with `%s`",
-			unfinished, c.Client.Access.CommandLine("cluster replace "+telemetry.ShellLine(unfinished), c.Flags))
+			unfinished, c.Client.Access.CommandLine("cluster replace "+display.ShellLine(unfinished), c.Flags))
 	}
 	seen := v.find(m.ID)
 	answers := seen != nil && seen.Error == ""

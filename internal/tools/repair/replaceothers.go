@@ -11,10 +11,10 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // errLookAgain says that the operator has answered a question, during which the cluster may have
@@ -80,8 +80,8 @@ func (c *replacer) confirmDisplacement(ctx context.Context, v *clusterView) erro
 		if c.mayBeLeadersChoice(v, learner) {
 			return nil
 		}
-		words := "cluster replace " + telemetry.ShellLine(c.lost.Label()) +
-			" --address=" + telemetry.ShellLine(c.Address)
+		words := "cluster replace " + display.ShellLine(c.lost.Label()) +
+			" --address=" + display.ShellLine(c.Address)
 		return rpcerr.Final(fmt.Errorf("%s; to use it, leave out --address; to remove it, run `%s`",
 			obstacle, c.Client.Access.CommandLine(words+" --yes", c.Flags)))
 	}

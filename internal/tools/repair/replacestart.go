@@ -10,10 +10,10 @@ import (
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // tellStart says how to start the new member, unless that member has already run.
@@ -62,7 +62,7 @@ func (c *replacer) tellStart(v *clusterView) {
 	c.tell(Event{
 		Step:    "start",
 		Text:    fmt.Sprintf("Start the new member %s with an empty data directory:", types.ID(c.successor.ID)),
-		Command: telemetry.ShellLine(config.HidePasswords(args)...), Environment: environment,
+		Command: display.ShellLine(config.HidePasswords(args)...), Environment: environment,
 		Hint: hint + "This command waits until the new member has all data. You can interrupt it and run it again.\n",
 	})
 }

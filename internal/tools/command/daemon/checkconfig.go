@@ -15,6 +15,7 @@ import (
 	"go.etcd.io/etcd/pkg/v3/netutil"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
@@ -23,7 +24,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/server/recorders"
 	"github.com/dolmen-io/dolmen/internal/server/start"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -117,7 +117,7 @@ type checkResult struct {
 // print shows the result, and returns the error for its status.
 func (r checkResult) print(p *command.Process) error {
 	for _, warning := range r.Warnings {
-		fmt.Fprintln(p.Stderr, "Warning:", telemetry.ReplaceUnprintable(warning))
+		fmt.Fprintln(p.Stderr, "Warning:", display.ReplaceUnprintable(warning))
 	}
 	if r.Status != command.StatusOK {
 		return command.NewExitError(r.Status, errors.New(r.Verdict))
@@ -147,7 +147,7 @@ func (c configCheck) run(ctx context.Context) (r checkResult, err error) {
 	slips := slices.Concat(cfg.Slips(), recorders.FindLost(cfg).Describe())
 	switch {
 	case len(slips) > 0:
-		r.Verdict = telemetry.ReplaceUnprintable("the member would start, but " + strings.Join(slices.Compact(slips), ", and "))
+		r.Verdict = display.ReplaceUnprintable("the member would start, but " + strings.Join(slices.Compact(slips), ", and "))
 		if !c.isInUnit {
 			r.Status = statusSlips
 		}

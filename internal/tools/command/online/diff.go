@@ -12,9 +12,9 @@ import (
 	"github.com/spf13/cobra"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/diff"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
@@ -192,7 +192,7 @@ func (l *changeList) summary() string {
 }
 
 // quoteKey returns the name of a key for a terminal.
-func quoteKey(key []byte) string { return telemetry.QuoteUnprintable(string(key)) }
+func quoteKey(key []byte) string { return display.QuoteUnprintable(string(key)) }
 
 // maxDiffLines bounds the memory for the difference of one key.
 const maxDiffLines = 20_000
@@ -213,7 +213,7 @@ func diffValues(before, after *mvccpb.KeyValue) (lines []string) {
 // valueLines returns the lines of a value for a terminal. Text is shown whole. Objects of
 // Kubernetes and binary values are shown as in the difference of their creation.
 func valueLines(value []byte) []string {
-	if telemetry.IsText(value) {
+	if display.IsText(value) {
 		text := strings.ReplaceAll(strings.TrimSuffix(string(value), "\n"), "\r\n", "\n")
 		return strings.Split(strings.ReplaceAll(text, "\r", `\r`), "\n")
 	}

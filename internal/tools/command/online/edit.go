@@ -17,8 +17,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
@@ -124,7 +124,7 @@ func (c *editCall) readKey(ctx context.Context, key string) (*mvccpb.KeyValue, e
 	case len(res.Kvs) == 0:
 		return nil, fmt.Errorf("there is no key %s; find it with dolmen ls, or create it with dolmen ctl put",
 			command.Quote(key))
-	case !telemetry.IsText(res.Kvs[0].Value):
+	case !display.IsText(res.Kvs[0].Value):
 		return nil, errors.New("the value is binary or has control characters, which an editor would damage; " +
 			"use dolmen export and dolmen import")
 	}

@@ -16,9 +16,9 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
@@ -223,7 +223,7 @@ func (c *lsCall) printRows(rows []lsRow) error {
 		switch {
 		case row.Keys == 0:
 		case c.format == command.FormatJSON:
-			if !telemetry.IsText(key) {
+			if !display.IsText(key) {
 				row.Key, row.KeyBase64 = "", key
 			}
 			if err := encoder.Encode(row); err != nil {

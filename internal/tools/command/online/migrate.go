@@ -16,9 +16,9 @@ import (
 	"github.com/spf13/cobra"
 	"sigs.k8s.io/yaml"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/command/offline"
 	"github.com/dolmen-io/dolmen/internal/tools/migration/rolling"
@@ -530,7 +530,7 @@ func formatMembers(rows []rolling.Row) string {
 		}
 		cells := []string{r.Name, string(r.Kind), r.Version, r.Role, size, behind, r.State}
 		for i, cell := range cells {
-			cells[i] = cmp.Or(telemetry.ReplaceUnprintable(cell), "-")
+			cells[i] = cmp.Or(display.ReplaceUnprintable(cell), "-")
 		}
 		fmt.Fprintln(w, strings.Join(cells, "\t"))
 	}

@@ -12,9 +12,9 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -234,7 +234,7 @@ func describeStatus(report *diagnosis.Report, advise bool, width int) string {
 	if site := report.Cluster.Site; site != nil {
 		text.WriteString("\n")
 		for _, line := range diagnosis.DescribeSites(site) {
-			if line = telemetry.ReplaceUnprintable(line); width < statusWidth {
+			if line = display.ReplaceUnprintable(line); width < statusWidth {
 				line = wrapText("", line, width)
 			}
 			fmt.Fprintln(&text, line)
@@ -310,7 +310,7 @@ func writeMembers(out io.Writer, members []*diagnosis.Member, width int) {
 	}
 	widths[address] = min(widths[address], max(room, minName))
 	for _, row := range rows {
-		row[address] = telemetry.CutText(row[address], widths[address])
+		row[address] = display.CutText(row[address], widths[address])
 	}
 
 	columns, used := []int{name}, widths[name]

@@ -8,9 +8,9 @@ import (
 	"strings"
 	"text/tabwriter"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -124,7 +124,7 @@ func (r *securityReport) describe(width int) string {
 		if len(labels) == 0 {
 			return "-"
 		}
-		return telemetry.ReplaceUnprintable(strings.Join(labels, ","))
+		return display.ReplaceUnprintable(strings.Join(labels, ","))
 	}
 
 	var text strings.Builder
@@ -146,7 +146,7 @@ func (r *securityReport) describe(width int) string {
 	}
 	for _, m := range r.Unchecked {
 		sentence := fmt.Sprintf("Member %s was not fully checked: %s.", m.Member, m.Reason)
-		fmt.Fprintf(&text, "\n%s\n", wrapText("", telemetry.ReplaceUnprintable(sentence), width))
+		fmt.Fprintf(&text, "\n%s\n", wrapText("", display.ReplaceUnprintable(sentence), width))
 	}
 
 	if r.State == protocol.Closed {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -220,10 +221,10 @@ func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	notShown := ""
 	if len(p.NotShown) > 0 {
-		notShown = "; not shown: " + telemetry.ReplaceUnprintable(strings.Join(p.NotShown, ", "))
+		notShown = "; not shown: " + display.ReplaceUnprintable(strings.Join(p.NotShown, ", "))
 	}
 	fmt.Fprintf(w, "%s, the last %d seconds; %d watches on %d streams, %d behind, %d events waiting%s\n",
-		telemetry.ReplaceUnprintable(p.Member), p.Seconds, p.Watches.Watches, p.Watches.Streams, p.Watches.Behind,
+		display.ReplaceUnprintable(p.Member), p.Seconds, p.Watches.Watches, p.Watches.Streams, p.Watches.Behind,
 		p.Watches.Waiting, notShown)
 
 	// The tables of request rates. The page has totals for p.Seconds, which may be 0.
@@ -243,7 +244,7 @@ func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 		}
 		fmt.Fprintf(w, "\n%s\tREQUESTS/S\tBYTES/S\n", list.title)
 		for _, h := range list.hot {
-			fmt.Fprintf(w, "%s\t%.0f\t%s\n", telemetry.TruncateName(h.Name, nameWidth),
+			fmt.Fprintf(w, "%s\t%.0f\t%s\n", display.TruncateName(h.Name, nameWidth),
 				float64(h.Requests)/float64(seconds), units.FormatBytes(h.Bytes/seconds))
 		}
 	}
@@ -252,7 +253,7 @@ func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 		fmt.Fprint(w, "\nHELD BY\tWATCHES\tSTREAMS\tLEASES\n")
 	}
 	for _, h := range p.Holders {
-		fmt.Fprintf(w, "%s\t%d\t%d\t%d\n", telemetry.TruncateName(h.Name, nameWidth), h.Watches, h.Streams, h.Leases)
+		fmt.Fprintf(w, "%s\t%d\t%d\t%d\n", display.TruncateName(h.Name, nameWidth), h.Watches, h.Streams, h.Leases)
 	}
 
 	// The tables of single requests.
@@ -265,17 +266,17 @@ func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 		}
 		fmt.Fprintf(w, "\n%s\tTOOK\tKEYS\tBYTES\tCLIENT\tUSER\tKEY\n", list.title)
 		for _, s := range list.all {
-			key := telemetry.TruncateName(s.Key, maxKey)
+			key := display.TruncateName(s.Key, maxKey)
 			if s.End != "" {
-				key += " to " + telemetry.TruncateName(s.End, maxKey)
+				key += " to " + display.TruncateName(s.End, maxKey)
 			}
 			keys := "-" // for a request that is not about keys
 			if s.Keys >= 0 {
 				keys = strconv.FormatInt(s.Keys, 10)
 			}
-			fmt.Fprintf(w, "%s\t%v\t%s\t%s\t%s\t%s\t%s\n", telemetry.ReplaceUnprintable(s.Method),
+			fmt.Fprintf(w, "%s\t%v\t%s\t%s\t%s\t%s\t%s\n", display.ReplaceUnprintable(s.Method),
 				s.Took.Round(10*time.Microsecond), keys, units.FormatBytes(s.Bytes),
-				telemetry.ReplaceUnprintable(s.Client), telemetry.ReplaceUnprintable(s.User), key)
+				display.ReplaceUnprintable(s.Client), display.ReplaceUnprintable(s.User), key)
 		}
 	}
 	return w.Flush()

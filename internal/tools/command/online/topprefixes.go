@@ -10,11 +10,11 @@ import (
 	"strings"
 	"text/tabwriter"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/prefix"
 	"github.com/dolmen-io/dolmen/internal/protocol"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -94,12 +94,12 @@ func writePrefixes(out io.Writer, p *protocol.PrefixPage, nameWidth int) error {
 	if p.Rules == nil { // only administrators get them
 		counts = fmt.Sprintf("prefixes that you may read: %d", p.Tracked)
 	}
-	fmt.Fprintf(w, "%s; %s%s\n", telemetry.ReplaceUnprintable(p.Member), counts, counting)
+	fmt.Fprintf(w, "%s; %s%s\n", display.ReplaceUnprintable(p.Member), counts, counting)
 	if len(p.Unmatched) > 0 {
-		fmt.Fprintln(w, "rules without keys:", telemetry.ReplaceUnprintable(strings.Join(p.Unmatched, " ")))
+		fmt.Fprintln(w, "rules without keys:", display.ReplaceUnprintable(strings.Join(p.Unmatched, " ")))
 	}
 	for _, d := range p.Drops() {
-		fmt.Fprintln(w, telemetry.ReplaceUnprintable(d.String()))
+		fmt.Fprintln(w, display.ReplaceUnprintable(d.String()))
 	}
 
 	fmt.Fprintln(w, "\nPREFIX\tSIZE\tOLD\tKEYS\tWRITES/S\tREFUSED\tUSED\tLIMIT")
@@ -113,7 +113,7 @@ func writePrefixes(out io.Writer, p *protocol.PrefixPage, nameWidth int) error {
 		} else if share := u.Share(); share > 0 {
 			used = fmt.Sprintf("%.0f%%", math.Floor(100*share))
 		}
-		fmt.Fprintf(w, "%s\t%s\t%s\t%d\t%.1f\t%d\t%s\t%s\n", telemetry.TruncateName(u.Label(), nameWidth),
+		fmt.Fprintf(w, "%s\t%s\t%s\t%d\t%.1f\t%d\t%s\t%s\n", display.TruncateName(u.Label(), nameWidth),
 			units.FormatBytes(u.Bytes), units.FormatBytes(u.OldBytes), u.Keys, u.WritesPerSecond, u.Refused,
 			used, limit)
 	}

@@ -14,11 +14,11 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/undelete"
@@ -235,7 +235,7 @@ func (a advisor) write(all []kubernetes.Advice) (written []writtenAdvice) {
 	for _, advice := range all {
 		w := writtenAdvice{Text: advice.String()}
 		for _, c := range advice.Commands {
-			line, access := telemetry.ShellLine(c...), *a.client.conn.Access
+			line, access := display.ShellLine(c...), *a.client.conn.Access
 			switch {
 			case !c.NeedsCluster():
 			case c[0] == "ctl": // it speaks only gRPC

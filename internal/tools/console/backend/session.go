@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
@@ -343,4 +344,4 @@ func (c *session) Command(words string, arguments ...string) string {
 }
 
 // Quote implements console.Cluster.
-func (c *session) Quote(word string) string { return telemetry.ShellLine(word) }
+func (c *session) Quote(word string) string { return display.ShellLine(word) }

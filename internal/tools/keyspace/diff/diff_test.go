@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/protobuf/encoding/protowire"
 
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
 
@@ -139,7 +139,7 @@ func checkVisible(t *testing.T, before, after string) {
 	for i, l := range d.Lines {
 		text := l.String()
 		require.True(t, utf8.ValidString(text) && !strings.ContainsAny(text, "\r\n"), "%q", text)
-		require.False(t, strings.ContainsFunc(text, telemetry.IsHidden), "%q", text)
+		require.False(t, strings.ContainsFunc(text, display.IsHidden), "%q", text)
 		if l.Sign == Removed && i+1 < len(d.Lines) && l.Marked+d.Lines[i+1].Marked != "" && d.Lines[i+1].Sign == Added {
 			require.NotEqual(t, text[1:], d.Lines[i+1].String()[1:], "%q to %q", before, after)
 		}

@@ -7,7 +7,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 )
 
 const (
@@ -268,7 +268,7 @@ func escape(text string, isMarked bool) string {
 		switch {
 		case r == utf8.RuneError && n == 1:
 			fmt.Fprintf(&b, `\x%02x`, text[0])
-		case r == '\n' || r == '\r' || telemetry.IsHidden(r) || isMarked && isInvisible(r):
+		case r == '\n' || r == '\r' || display.IsHidden(r) || isMarked && isInvisible(r):
 			b.WriteString(strings.Trim(strconv.QuoteRuneToASCII(r), "'"))
 		default:
 			b.WriteString(text[:n])

@@ -12,7 +12,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
 )
 
@@ -62,7 +62,7 @@ func (e Export) WriteKeys(w io.Writer, read func(func(*mvccpb.KeyValue) error) e
 	done := Exported{Revision: e.Revision}
 	out := bufio.NewWriterSize(w, 64<<10) // it keeps the first error for later writes and for Flush
 	fmt.Fprintf(out, `{"dolmen_export": %d, "revision": %d, `, formatVersion, done.Revision)
-	if start := e.Keys.Start; start != "" && telemetry.IsText([]byte(start)) { // see Import.Prune
+	if start := e.Keys.Start; start != "" && display.IsText([]byte(start)) { // see Import.Prune
 		quoted, _ := json.Marshal(start) // it cannot fail for a string
 		fmt.Fprintf(out, `"prefix": %s, `, quoted)
 	}
@@ -133,7 +133,7 @@ func (w *recordWriter) write(kv *mvccpb.KeyValue) error {
 // encodeBytes returns bytes either as text or as binary. Control characters count as binary, so
 // that printing a file cannot control a terminal.
 func encodeBytes(b []byte) (text *string, binary []byte) {
-	if !telemetry.IsText(b) {
+	if !display.IsText(b) {
 		return nil, b
 	}
 	return new(string(b)), nil

@@ -1,4 +1,6 @@
-package telemetry
+// Package display makes names and values from users safe to show in a terminal, a log or a command
+// line.
+package display
 
 import (
 	"bytes"
