@@ -80,7 +80,7 @@ func (c *Cluster) lacksWriters() bool {
 	//   - canCommit counts the voters that take part in the cluster, and whose disks are neither
 	//     full nor stalled.
 	//   - haveRoom counts the voters whose disks are not even nearly full, whether they take part
-	//     or not. Without such a majority, the members refuse the write (member.DiskLevels.Decide).
+	//     or not. Without such a majority, the members refuse the write (diskspace.Levels.Decide).
 	//
 	// An unknown metric is NaN, which fails each comparison, so the disk then counts as healthy.
 	canCommit, haveRoom := 0, 0

@@ -13,6 +13,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/bulk"
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/engine"
@@ -109,7 +110,7 @@ func (f *Flusher) noteRemoved() {
 
 // RequestFlush asks for a flush and does not wait for it.
 func (f *Flusher) RequestFlush() {
-	Wake(f.wake)
+	chans.Wake(f.wake)
 }
 
 // Run flushes the engine after each RequestFlush. It also flushes when writes have paused for

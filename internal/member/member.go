@@ -10,29 +10,11 @@
 //     values from memory.
 //   - Lessor renews leases, revokes expired ones, and checkpoints the remaining times of long ones.
 //     The leader does this work; the other members forward requests to it.
-//   - Operator changes the members of the cluster, transfers leadership, and reclaims disk space.
-//   - SuccessorFinder looks for a voter that can take over while the leader's applier is stalled.
 //   - VersionMonitor maintains the cluster version, which limits the features in use to those that
 //     all members support. The leader decides the version, and every member follows it.
-//   - AutoCompactor compacts by the policies of etcd's automatic compaction, and by size.
-//   - Forwarder passes the calls of clients on to another member while this one cannot serve them.
-//   - DiskMonitor reads the free space, reports it to the other members, and carries out the
-//     decisions of DiskLevels.
 //
-// # Full disks
-//
-// A member writes every entry that the cluster commits, so it saves no space by refusing the writes
-// of its own clients. Writes are refused only when a majority of the members has no room. Until
-// then, a member whose disk fills up transfers leadership and keeps working. When its disk is full,
-// it takes no more entries and leaves the work to the other members. It catches up when there is
-// room again.
-//
-// A member with a full disk still votes, and accepts a new leader's empty entry. The only voter of
-// a cluster also accepts deletes and compactions.
-//
-// Too few inodes, a directory that permits no new files, and files that were deleted or replaced
-// count like a full disk. With the last two, even the only voter takes no entries. Without its
-// files, a member acknowledges no write, but keeps running: it may have the last copy of the data.
+// Its subpackages forward calls (forwarding), change members and leaders (operations), compact
+// automatically (autocompaction), and watch the disks (diskspace).
 //
 // # The quota
 //
@@ -77,6 +59,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/member/diskspace"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -96,7 +79,7 @@ type Config struct {
 	Consensus           *consensus.Node
 	Barrier             *consensus.LogBarrier // of Consensus
 	Peers               Peers
-	Disks               *DiskMonitor
+	Disks               *diskspace.Monitor
 
 	// CompactsBySize is true with --auto-compaction-mode=size.
 	CompactsBySize bool
@@ -125,7 +108,7 @@ type Peers interface {
 
 	// ReportDisk sends this member's disk report to another member, and returns that member's
 	// report.
-	ReportDisk(ctx context.Context, m membership.Member, own DiskReport) (DiskReport, error)
+	ReportDisk(ctx context.Context, m membership.Member, own diskspace.Report) (diskspace.Report, error)
 
 	// Promote asks the leader to promote a learner in an administrator's name, and returns all
 	// members after the promotion.

@@ -8,6 +8,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -27,7 +28,7 @@ type Quota struct {
 	propose func(context.Context, *pb.InternalRaftRequest) error
 	marker  *AlarmMarker
 
-	// grown wakes AutoCompactor.RunBySize, and has capacity 1. addedAtWake is mvcc.View.AddedBytes
+	// grown is the channel of Grown, and has capacity 1. addedAtWake is mvcc.View.AddedBytes
 	// at its last signal. Only the applier uses it.
 	grown       chan struct{}
 	addedAtWake int64
@@ -79,7 +80,7 @@ func (q *Quota) noteTurn(turn *state.ApplyResult) {
 	added := turn.View.KV.AddedBytes() // a snapshot resets it
 	if added < q.addedAtWake || added-q.addedAtWake > q.Limit()/wakesPerQuota && q.Limit() > 0 {
 		q.addedAtWake = added
-		Wake(q.grown)
+		chans.Wake(q.grown)
 	}
 	q.noteEndedAlarm(turn)
 }
@@ -275,3 +276,7 @@ func (q *Quota) alarmRequest(action pb.AlarmRequest_AlarmAction) *pb.InternalRaf
 		Action: action, MemberID: q.MemberID, Alarm: pb.AlarmType_NOSPACE,
 	}}
 }
+
+// Grown returns a channel that receives when writes have used so much of the quota that a compaction
+// by size may be due.
+func (q *Quota) Grown() <-chan struct{} { return q.grown }

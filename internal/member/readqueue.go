@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/request"
 )
@@ -20,8 +21,8 @@ const maxQueuedReads = 16384
 type readQueue struct {
 	applied        *watermark
 	requestTimeout time.Duration
-	diskFull       func() <-chan struct{} // DiskMonitor.Halted
-	haltError      func() error           // called after diskFull has fired
+	diskFull       func() <-chan struct{} // diskspace.Monitor.Halted
+	HaltError      func() error           // called after diskFull has fired
 	wake           chan struct{}          // signalled when ready gets a read; capacity 1
 
 	mu struct {
@@ -58,10 +59,10 @@ type queuedRead struct {
 }
 
 func newReadQueue(
-	applied *watermark, patience time.Duration, diskFull func() <-chan struct{}, haltError func() error,
+	applied *watermark, patience time.Duration, diskFull func() <-chan struct{}, HaltError func() error,
 ) *readQueue {
 	return &readQueue{
-		applied: applied, requestTimeout: patience, diskFull: diskFull, haltError: haltError,
+		applied: applied, requestTimeout: patience, diskFull: diskFull, HaltError: HaltError,
 		wake: make(chan struct{}, 1),
 	}
 }
@@ -100,7 +101,7 @@ func (r *readQueue) setIndex(read *queuedRead, index uint64, err error) {
 		r.failRead(read, consensus.ErrStopped)
 		return
 	}
-	Wake(r.wake)
+	chans.Wake(r.wake)
 }
 
 // failRead ends a read with an error, unless it has ended.
@@ -261,7 +262,7 @@ func (r *readQueue) awaitIndex(ctx context.Context, read *queuedRead) error {
 	case <-reached:
 		return nil
 	case <-r.diskFull():
-		return r.haltError()
+		return r.HaltError()
 	case <-timer.C:
 		return request.ErrTimeout
 	case <-ctx.Done():

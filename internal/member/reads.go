@@ -27,7 +27,7 @@ func NewReader(c Config) *Reader {
 	applied := newWatermark(c.State.AppliedIndex())
 	return &Reader{
 		cfg:     c,
-		queue:   newReadQueue(applied, c.RequestTimeout, c.Disks.Halted, c.Disks.haltError),
+		queue:   newReadQueue(applied, c.RequestTimeout, c.Disks.Halted, c.Disks.HaltError),
 		applied: applied,
 		removed: newWatermark(removedUpTo(c.State.FinishedCompaction())),
 	}
@@ -153,7 +153,7 @@ func (r *Reader) awaitIndex(ctx context.Context, index uint64) error {
 	case <-ctx.Done():
 		return readContextError(ctx)
 	case <-r.cfg.Disks.Halted(): // the disk is full, so this member takes no more entries
-		return r.cfg.Disks.haltError()
+		return r.cfg.Disks.HaltError()
 	case <-r.cfg.Halted:
 		return consensus.ErrStopped
 	}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/request"
 )
@@ -41,7 +42,7 @@ func (r recordedRead) Done(err error, _ *request.ResponseBatch) {
 	r.notes.all = append(r.notes.all, r.name)
 }
 
-// neverHalted is DiskMonitor.Halted of a member whose disk has room.
+// neverHalted is diskspace.Monitor.Halted of a member whose disk has room.
 func neverHalted() <-chan struct{} { return nil }
 
 // TestReadQueue: each read ends exactly once: when its index is applied, when it times out, or when
@@ -163,10 +164,10 @@ func TestWatermark(t *testing.T) {
 	never, cancelNever := p.Wait(9)
 	p.Advance(6)
 	p.Advance(3) // nothing goes back
-	require.False(t, IsClosed(later))
+	require.False(t, chans.IsClosed(later))
 	p.Advance(8)
-	require.True(t, IsClosed(later))
-	require.False(t, IsClosed(never))
+	require.True(t, chans.IsClosed(later))
+	require.False(t, chans.IsClosed(never))
 	cancelLater()
 	cancelNever()
 	require.Zero(t, p.waiterCount())
@@ -217,8 +218,8 @@ func TestWatermarkInAnyOrder(t *testing.T) {
 		}
 		left := 0
 		for _, w := range all {
-			if IsClosed(w.reached) != (w.value <= now) {
-				t.Fatalf("at %d, is who waits for %d told: %v", now, w.value, IsClosed(w.reached))
+			if chans.IsClosed(w.reached) != (w.value <= now) {
+				t.Fatalf("at %d, is who waits for %d told: %v", now, w.value, chans.IsClosed(w.reached))
 			}
 			if w.value > now {
 				left++

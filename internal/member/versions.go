@@ -16,8 +16,10 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -107,7 +109,7 @@ func (vm *VersionMonitor) Metric() *prometheus.GaugeVec { return vm.metric }
 
 // MembersChanged makes Run check the members and the cluster version again. It does not block.
 func (vm *VersionMonitor) MembersChanged() {
-	Wake(vm.membersChanged)
+	chans.Wake(vm.membersChanged)
 }
 
 // checkDowngrade returns ErrDowngrade if this program is too old for the cluster version.
@@ -379,4 +381,29 @@ func (vm *VersionMonitor) serverVersions(ctx context.Context, members *membershi
 		all = append(all, server)
 	}
 	return all
+}
+
+// CheckAllDolmen returns nil if all members run Dolmen. Otherwise the error names the members that
+// run etcd or do not answer. It does not ask read replicas, which only Dolmen can start as.
+func (c *Config) CheckAllDolmen(ctx context.Context, members []membership.Member) error {
+	var errs []error
+	for _, m := range membership.WithoutReplicas(members) {
+		if m.ID != c.MemberID {
+			errs = append(errs, c.checkRunsDolmen(ctx, m))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// checkRunsDolmen returns nil only if a member reports that it runs Dolmen. The error is
+// protocol.ErrRunsEtcd if it runs etcd.
+func (c *Config) checkRunsDolmen(ctx context.Context, m membership.Member) error {
+	program, err := c.Peers.AskProgram(ctx, m)
+	if err != nil {
+		return fmt.Errorf("member %s does not report whether it runs etcd; start or remove it: %w", m.Label(), err)
+	}
+	if err := program.Check(protocol.RunsSealed); err != nil {
+		return fmt.Errorf("member %s %w", m.Label(), err)
+	}
+	return nil
 }

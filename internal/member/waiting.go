@@ -7,24 +7,6 @@ import (
 	"time"
 )
 
-// IsClosed reports whether a channel is closed. No values may be sent on the channel.
-func IsClosed(ch <-chan struct{}) bool {
-	select {
-	case <-ch:
-		return true
-	default:
-		return false
-	}
-}
-
-// Wake wakes the goroutine that receives from ch, which must have capacity 1. It does not block.
-func Wake(ch chan<- struct{}) {
-	select {
-	case ch <- struct{}{}:
-	default: // an earlier value already wakes the goroutine
-	}
-}
-
 // watermark is a number that only grows. Goroutines can wait until it reaches a value. A waiter
 // uses no CPU time, because a client can make it wait for a value that is never reached.
 type watermark struct {

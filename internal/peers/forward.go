@@ -18,7 +18,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/forwarding"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -166,7 +166,7 @@ type ForwardingConfig struct {
 	Logger    *zap.Logger
 
 	// Progress returns the answer for a member. isVerified is as for Execute.
-	Progress func(isVerified bool) member.Progress
+	Progress func(isVerified bool) forwarding.Progress
 
 	// Digests returns the digests that travel with the progress.
 	Digests func() Digests

@@ -13,7 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/forwarding"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
@@ -26,7 +26,7 @@ func TestForwardAtMostOnce(t *testing.T) {
 	serve := func(change func(*ForwardingConfig)) *httptest.Server {
 		c := ForwardingConfig{
 			ClusterID: 7, Logger: zap.NewNop(), MaxMessageBytes: func() int { return 100 },
-			Progress: func(bool) member.Progress { return member.Progress{Member: 2, CanServe: true} },
+			Progress: func(bool) forwarding.Progress { return forwarding.Progress{Member: 2, CanServe: true} },
 			Digests:  func() Digests { return Digests{} },
 			Execute: func(
 				_ context.Context, call *request.ForwardedCall, _ bool, respond func(request.ForwardedResult),
@@ -57,7 +57,9 @@ func TestForwardAtMostOnce(t *testing.T) {
 		etcd.URL, down.URL,
 		serve(func(c *ForwardingConfig) { c.ClusterID = 8 }).URL,
 		serve(func(c *ForwardingConfig) { c.MaxMessageBytes = func() int { return 1 } }).URL,
-		serve(func(c *ForwardingConfig) { c.Progress = func(bool) member.Progress { return member.Progress{} } }).URL,
+		serve(func(c *ForwardingConfig) {
+			c.Progress = func(bool) forwarding.Progress { return forwarding.Progress{} }
+		}).URL,
 	}
 	breaking := serve(func(c *ForwardingConfig) {
 		c.Execute = func(context.Context, *request.ForwardedCall, bool, func(request.ForwardedResult)) error {
@@ -88,7 +90,7 @@ func serveCalls(t *testing.T, network, address string, execute func(context.Cont
 	mux := http.NewServeMux()
 	RegisterForwarding(mux.Handle, ForwardingConfig{
 		ClusterID: 7, Logger: zap.NewNop(), MaxMessageBytes: func() int { return 100 },
-		Progress: func(bool) member.Progress { return member.Progress{CanServe: true} },
+		Progress: func(bool) forwarding.Progress { return forwarding.Progress{CanServe: true} },
 		Execute: func(
 			ctx context.Context, call *request.ForwardedCall, _ bool, respond func(request.ForwardedResult),
 		) error {

@@ -11,7 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/forwarding"
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
@@ -48,7 +48,7 @@ func FuzzForwardedCall(f *testing.F) {
 	f.Add("bnVsbA==", "", make([]byte, limit+1))
 	c := ForwardingConfig{
 		ClusterID: 7, MaxMessageBytes: func() int { return limit },
-		Progress: func(bool) member.Progress { return member.Progress{CanServe: true} },
+		Progress: func(bool) forwarding.Progress { return forwarding.Progress{CanServe: true} },
 	}
 
 	f.Fuzz(func(t *testing.T, fields, length string, body []byte) {

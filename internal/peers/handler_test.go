@@ -12,8 +12,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/member/datacheck"
+	"github.com/dolmen-io/dolmen/internal/member/diskspace"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
@@ -108,10 +108,10 @@ func TestAskToJoin(t *testing.T) {
 
 // TestReportDisk: a member of Dolmen answers with a report of its own, one of etcd with nothing.
 func TestReportDisk(t *testing.T) {
-	var heard []member.DiskReport
-	receive := func(r member.DiskReport) member.DiskReport {
+	var heard []diskspace.Report
+	receive := func(r diskspace.Report) diskspace.Report {
 		heard = append(heard, r)
-		return member.DiskReport{Member: 2, Level: member.DiskFull}
+		return diskspace.Report{Member: 2, Level: diskspace.DiskFull}
 	}
 	dolmen := httptest.NewServer(
 		http.HandlerFunc(handler{HandlerConfig{ReceiveDiskReport: receive, Logger: zap.NewNop()}}.serveDiskReport))
@@ -124,11 +124,11 @@ func TestReportDisk(t *testing.T) {
 	defer broken.Close()
 	c := NewClient(zap.NewNop(), testPatience, nil)
 	defer c.CloseIdleConnections()
-	own := member.DiskReport{Member: 1, Level: member.DiskLow}
+	own := diskspace.Report{Member: 1, Level: diskspace.DiskLow}
 	answer, err := c.ReportDisk(t.Context(), membership.Member{PeerURLs: []string{dolmen.URL}}, own)
 	require.NoError(t, err)
-	require.Equal(t, member.DiskReport{Member: 2, Level: member.DiskFull}, answer)
-	require.Equal(t, []member.DiskReport{own}, heard)
+	require.Equal(t, diskspace.Report{Member: 2, Level: diskspace.DiskFull}, answer)
+	require.Equal(t, []diskspace.Report{own}, heard)
 	answer, err = c.ReportDisk(t.Context(), membership.Member{PeerURLs: []string{etcd.URL}}, own)
 	require.NoError(t, err)
 	require.Zero(t, answer)

@@ -17,7 +17,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/operations"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -266,7 +266,7 @@ func (c *Client) Promote(
 	// The other known errors share their statuses, so recognize them by their texts. Ignore the
 	// prefix "etcdserver: ", because the leader sends "membership: " in its place if the member is
 	// not a learner (see promotionErrorStatus).
-	for _, known := range member.FinalPromotionErrors() {
+	for _, known := range operations.FinalPromotionErrors() {
 		if strings.Contains(string(r.body), strings.TrimPrefix(rpctypes.ErrorDesc(known), "etcdserver: ")) {
 			return nil, known
 		}

@@ -13,8 +13,8 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 	"go.etcd.io/raft/v3/raftpb"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
-	"github.com/dolmen-io/dolmen/internal/member"
 )
 
 // Two learners have nothing to say to each other, and connections between all of them would make a
@@ -187,7 +187,7 @@ func (t *Transport) recordDemand(msgs []*raftpb.Message) {
 	}
 	for _, m := range msgs {
 		if p := onDemand[types.ID(m.GetTo())]; p != nil && !p.hasMessage.Swap(true) && !p.is(calling) {
-			member.Wake(t.demandChanged)
+			chans.Wake(t.demandChanged)
 		}
 	}
 }
@@ -217,7 +217,7 @@ func (t *Transport) admitStream(r *http.Request) bool {
 		defer t.mu.Unlock()
 		if t.mu.openCalls[id]--; t.mu.openCalls[id] == 0 {
 			delete(t.mu.openCalls, id)
-			member.Wake(t.demandChanged)
+			chans.Wake(t.demandChanged)
 		}
 	})
 	return true

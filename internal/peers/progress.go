@@ -13,7 +13,7 @@ import (
 
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/forwarding"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -21,7 +21,7 @@ import (
 // digests of the documents that rarely change. So no further poll is needed, and a document is
 // fetched only after a change. etcd and Dolmen up to 1.2 send neither, and are polled for each.
 const (
-	// progressPath is the path at which a member reports its member.Progress.
+	// progressPath is the path at which a member reports its forwarding.Progress.
 	progressPath = "/dolmen/progress"
 
 	// settingsPath is the path at which a member reports the settings that the members share.
@@ -56,7 +56,7 @@ func digestOf(text []byte) string {
 
 // progressAnswer is the body of a response at progressPath.
 type progressAnswer struct {
-	member.Progress
+	forwarding.Progress
 	Digests
 	Now time.Time `json:"now,omitzero"`
 }
@@ -120,7 +120,7 @@ func (c *answerCache) update(id uint64, change func(*cachedAnswers)) {
 
 // Progress asks another member whether it can execute forwarded calls. The result is zero for
 // members of etcd and of older versions.
-func (c *Client) Progress(ctx context.Context, m membership.Member) (member.Progress, error) {
+func (c *Client) Progress(ctx context.Context, m membership.Member) (forwarding.Progress, error) {
 	s, err := c.pollProgress(ctx, m)
 	return s.Progress, err
 }

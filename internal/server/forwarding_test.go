@@ -25,7 +25,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/forwarding"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -260,7 +260,7 @@ func TestForwardedListsWait(t *testing.T) {
 		}
 	}
 
-	lists := member.ForwardingSlots(machine.OpenFileLimit())
+	lists := forwarding.Slots(machine.OpenFileLimit())
 	results := make(chan error, lists)
 	for range lists {
 		go func() {
@@ -304,7 +304,7 @@ func TestForwardedLocksAreBounded(t *testing.T) {
 	require.NoError(t, lock(1))
 
 	const excess = 20
-	slots := member.ForwardingSlots(machine.OpenFileLimit())
+	slots := forwarding.Slots(machine.OpenFileLimit())
 	results := make(chan error, slots+excess)
 	for i := range slots + excess {
 		go func() { results <- lock(int64(2 + i)) }()

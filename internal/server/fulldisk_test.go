@@ -21,7 +21,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/diskspace"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
@@ -172,7 +172,7 @@ func TestOneDiskFills(t *testing.T) {
 	require.Eventually(t, func() bool { return slices.Equal([]string{name}, f.members[other].Status().DiskProblems) },
 		fleetPatience, time.Millisecond)
 	require.Equal(t, []string{name}, f.members[full].Status().DiskProblems)
-	require.Equal(t, float64(member.DiskFull), f.diskMetric(other, f.cfgs[full].Name))
+	require.Equal(t, float64(diskspace.DiskFull), f.diskMetric(other, f.cfgs[full].Name))
 	for i := range f.members {
 		require.Zero(t, f.lines[i].FilterMessageSnippet("sending a snapshot").Len(), "member %d sends one in vain", i)
 	}

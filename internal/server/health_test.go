@@ -12,9 +12,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
 )
 
@@ -69,7 +69,7 @@ func TestHealthyOnlyWhenServing(t *testing.T) {
 				m.frontend.handlers.Metrics.ServeHTTP(w, httptest.NewRequest(http.MethodGet, path, nil))
 				return w.Code == http.StatusOK
 			}, time.Minute, time.Millisecond)
-			require.True(t, member.IsClosed(m.Ready()), "the member serves no clients yet")
+			require.True(t, chans.IsClosed(m.Ready()), "the member serves no clients yet")
 		})
 	}
 }

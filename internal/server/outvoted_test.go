@@ -11,10 +11,10 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/member/datacheck"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
@@ -58,7 +58,7 @@ func newDivergedFleet(t *testing.T, change func(*config.Config), values ...strin
 func (f *fleet) requireLeft() {
 	f.t.Helper()
 	m := f.members[0]
-	require.Eventually(f.t, func() bool { return member.IsClosed(m.Done()) }, fleetPatience, time.Millisecond)
+	require.Eventually(f.t, func() bool { return chans.IsClosed(m.Done()) }, fleetPatience, time.Millisecond)
 	require.ErrorIs(f.t, m.Err(), datadir.ErrOutvoted)
 	f.crash(0)
 	_, err := Open(f.t.Context(), f.cfgs[0], zap.NewNop())
@@ -116,7 +116,7 @@ func TestInitialCheck(t *testing.T) {
 	restart(0)
 	wrong := f.members[0]
 	f.requireLeft()
-	require.False(t, member.IsClosed(wrong.Ready()))
+	require.False(t, chans.IsClosed(wrong.Ready()))
 	require.Equal(t, 1, f.lines[0].FilterMessage("checkInitialHashKV failed").Len())
 }
 
@@ -235,7 +235,7 @@ func TestInitialCheckInBackground(t *testing.T) {
 		f.restartWithMuchData(func() {})
 		wrong := f.members[0]
 		f.requireLeft()
-		require.True(t, member.IsClosed(wrong.Ready()))
+		require.True(t, chans.IsClosed(wrong.Ready()))
 	})
 	t.Run("a dispute outlasts a compaction", func(t *testing.T) {
 		f := newDivergedFleet(t, func(*config.Config) {}, "1", "x")

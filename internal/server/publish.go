@@ -16,10 +16,12 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/member/datacheck"
+	"github.com/dolmen-io/dolmen/internal/member/diskspace"
 	"github.com/dolmen-io/dolmen/internal/server/rootpassword"
 	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -36,7 +38,7 @@ type publisher struct {
 	requests  *requests
 	cons      *consensus.Node
 	peers     member.Peers
-	disks     *member.DiskMonitor
+	disks     *diskspace.Monitor
 	passwords *auth.Passwords
 	audit     *audit.Log
 	site      *standby.Site
@@ -122,7 +124,7 @@ func (p *publisher) serveIfCutOff(ctx context.Context) error {
 	for pause := electionTimeouts * p.cfg.ElectionTimeout; deadline.Sleep(ctx, pause); pause = proposeRetryDelay {
 		st := p.cons.Status()
 		isCutOff, hasReplayed := st.Lead == 0, st.Applied >= st.Commit
-		if member.IsClosed(p.ready) || isCutOff && hasReplayed && p.origin.firstRun == nil && p.mayServeUnpublished() {
+		if chans.IsClosed(p.ready) || isCutOff && hasReplayed && p.origin.firstRun == nil && p.mayServeUnpublished() {
 			p.becomeReady(ctx)
 			break
 		}

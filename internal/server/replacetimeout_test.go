@@ -7,7 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/operations"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
 
@@ -23,7 +23,7 @@ func TestReplacerLogsTimeout(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error)
-	replacer := &member.Replacer{Operator: &impatient, IsCopying: func(uint64) bool { return false }}
+	replacer := &operations.Replacer{Operator: &impatient, IsCopying: func(uint64) bool { return false }}
 	go func() { ended <- replacer.Run(ctx) }()
 	defer func() {
 		cancel()

@@ -13,6 +13,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/diskspace"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -35,7 +36,7 @@ type requests struct {
 
 // newRequests creates the parts for requests.
 func newRequests(
-	r *localCopy, cons *consensus.Node, others member.Peers, disks *member.DiskMonitor, recorder *metrics.Recorder,
+	r *localCopy, cons *consensus.Node, others member.Peers, disks *diskspace.Monitor, recorder *metrics.Recorder,
 ) *requests {
 	halted := make(chan struct{})
 	c := member.Config{

@@ -6,7 +6,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/forwarding"
+	"github.com/dolmen-io/dolmen/internal/member/operations"
 	"github.com/dolmen-io/dolmen/internal/member/prefixes"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/request"
@@ -26,10 +27,10 @@ type serving struct {
 	clients        *limit.Clients
 	leaseOwners    *etcdapi.LeaseOwners
 	prefixes       *prefixes.Tracker
-	operator       *member.Operator
+	operator       *operations.Operator
 
 	// forwarder forwards the calls of clients while this member cannot serve them.
-	forwarder *member.Forwarder
+	forwarder *forwarding.Forwarder
 
 	// handshakes finds the members to which no new connection can be made.
 	handshakes *peers.Handshakes
@@ -45,18 +46,18 @@ func newServing(
 ) *serving {
 	budget := request.NewBudget(r.settings.memory.Responses)
 	handshakes := peers.NewHandshakes(ports.PeerDialer)
-	forwarder := member.NewForwarder(member.ForwarderConfig{
+	forwarder := forwarding.New(forwarding.Config{
 		Config:      q.config,
 		Stopping:    stopping,
 		Roster:      n.roster,
-		Slots:       member.ForwardingSlots(machine.OpenFileLimit()),
+		Slots:       forwarding.Slots(machine.OpenFileLimit()),
 		AskProgress: n.Progress,
 		Send:        n.Forward,
 		IsOutvoted:  r.isOutvoted.Load,
 		IsDamaged:   r.isDamaged,
 
-		Certificates: func() member.CertificateState {
-			return member.CertificateState{
+		Certificates: func() forwarding.CertificateState {
+			return forwarding.CertificateState{
 				HasExpired: ports.PeerTLS.HasExpired() || ports.ClientTLS.HasExpired(),
 				Epoch:      handshakes.Epoch(),
 				Refusals:   handshakes.Refusals(),
@@ -77,7 +78,7 @@ func newServing(
 		clients:     &limit.Clients{},
 		leaseOwners: etcdapi.NewLeaseOwners(r.storage.state, r.settings.requestTimeout),
 		prefixes:    prefixes.NewTracker(q.config),
-		operator: &member.Operator{
+		operator: &operations.Operator{
 			Config:            q.config,
 			Role:              q.role,
 			Proposer:          q.proposer,

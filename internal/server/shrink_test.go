@@ -12,8 +12,8 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
@@ -62,7 +62,7 @@ func TestShrink(t *testing.T) {
 				calls.Go(func() {
 					m := f.members[at(i)]
 					assert.NoError(t, shrink(ctx, m, leaves))
-					assert.Equal(t, at(i) != survivor, member.IsClosed(m.Done()), "member %d has stopped", i)
+					assert.Equal(t, at(i) != survivor, chans.IsClosed(m.Done()), "member %d has stopped", i)
 				})
 			}
 			calls.Wait()

@@ -10,10 +10,10 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/client/feed"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
@@ -174,9 +174,9 @@ func (s *Site) awaitPoll(ctx context.Context, tenure uint64) error {
 	s.mu.Lock()
 	next := s.mu.nextPoll
 	s.mu.Unlock()
-	member.Wake(s.asked)
+	chans.Wake(s.asked)
 
-	for !member.IsClosed(next.done) {
+	for !chans.IsClosed(next.done) {
 		r, changed := s.watchRecord()
 		if r.Tenure != tenure {
 			return site.ErrOutdated

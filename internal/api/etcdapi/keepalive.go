@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/panics"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/request"
@@ -76,7 +77,7 @@ func (k *keepAliveStream) receive() {
 
 		// enqueue also passes an error on to answerAll, which then ends the stream.
 		full := k.enqueue(req.GetID(), err)
-		signal(k.added)
+		chans.Wake(k.added)
 
 		if err != nil {
 			return
@@ -95,14 +96,6 @@ func (k *keepAliveStream) receive() {
 func (k *keepAliveStream) receiveOne(req *pb.LeaseKeepAliveRequest) (err error) {
 	defer panics.Catch(&err)
 	return k.stream.RecvMsg(req)
-}
-
-// signal puts an element into a channel with room for one, unless there is one already.
-func signal(ch chan struct{}) {
-	select {
-	case ch <- struct{}{}:
-	default:
-	}
 }
 
 // enqueue queues a keep-alive of a lease. If err is set, it records the error with which receiving
@@ -219,7 +212,7 @@ func (k *keepAliveStream) takeDue(
 	})
 	switch {
 	case len(due) > 0: // the queue has room again, for which receive may be waiting
-		signal(k.taken)
+		chans.Wake(k.taken)
 	case wait == lease.NothingWaits: // all keep-alives are answered, so the stream may end now
 		receiveErr = k.mu.err
 	}

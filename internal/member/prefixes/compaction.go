@@ -5,7 +5,7 @@ import (
 	"context"
 	"time"
 
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/autocompaction"
 	"github.com/dolmen-io/dolmen/internal/prefix"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc/retention"
@@ -19,7 +19,7 @@ func (g *group) space() retention.Space {
 	return retention.PrefixSpace(g.limit.Bytes, g.usage())
 }
 
-// ChooseCompaction is member.AutoCompactor.ChooseForPrefixes. Calls must not overlap.
+// ChooseCompaction is autocompaction.Compactor.ChooseForPrefixes. Calls must not overlap.
 func (t *Tracker) ChooseCompaction(ctx context.Context, v *mvcc.View, latest int64) (revision int64, err error) {
 	tab := t.current.Load()
 	if tab == nil || tab.rules == nil {
@@ -86,7 +86,7 @@ func (t *Tracker) predictRoom(tab *table, g *group, added int64) time.Duration {
 	// All old revisions are there by now. The leader needs one look, and one more if a compaction is
 	// running. A promise that has passed is not repeated: the leader may have other settings.
 	now := t.uptime()
-	promise := roomPromise{space.History, now + retention.MinPrefixAge + 2*member.PrefixCheckInterval}
+	promise := roomPromise{space.History, now + retention.MinPrefixAge + 2*autocompaction.PrefixCheckInterval}
 	stored, _ := tab.promises.Load(g)
 	if earlier, ok := stored.(roomPromise); ok && earlier.oldBytes == space.History {
 		promise.by = earlier.by

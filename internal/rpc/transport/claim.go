@@ -5,6 +5,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
@@ -65,7 +66,7 @@ func (st *stream) resumeMessage(claim *request.Claim, err error) {
 		in.messages, in.first, in.queued = nil, [1]message{}, 0
 	}
 	st.extendWindow()
-	signal(in.ready)
+	chans.Wake(in.ready)
 	if st.markStarted() {
 		st.c.srv.runOnWorker(st)
 	}

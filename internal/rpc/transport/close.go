@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
@@ -41,8 +42,8 @@ func (c *conn) closeStream(st *stream, why error) {
 	keepMessages := isStreamingCall && errors.Is(why, errFinished)
 	st.closeInbox(keepMessages)
 
-	st.discardQueued()     // the unsent part of the response
-	signal(st.inbox.ready) // wake nextMessage, which returns the reason
+	st.discardQueued()         // the unsent part of the response
+	chans.Wake(st.inbox.ready) // wake nextMessage, which returns the reason
 
 	st.dropUnreadFields()
 	if st.handler.cancel != nil {

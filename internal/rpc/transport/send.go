@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 )
 
@@ -231,7 +232,7 @@ func (st *stream) dequeueBytes(n int64) {
 		st.releaseResponse()
 	}
 	if st.outbox.pendingBytes <= streamQuota {
-		signal(st.outbox.quotaFreed)
+		chans.Wake(st.outbox.quotaFreed)
 	}
 }
 

@@ -47,6 +47,7 @@ import (
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
@@ -413,7 +414,7 @@ func (s *Server) untrackConn(c *conn) {
 	defer s.mu.Unlock()
 	delete(s.mu.conns, c)
 	if s.mu.draining && len(s.mu.conns) == 0 {
-		signal(s.drained)
+		chans.Wake(s.drained)
 	}
 }
 

@@ -12,9 +12,9 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/engine"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/server/start"
@@ -98,7 +98,7 @@ type Config struct {
 
 	AppliedIndex        func() uint64
 	HasLeader, IsLeader func() bool
-	Reconfigure         func(context.Context, membership.Change) ([]membership.Member, error) // see member.Operator
+	Reconfigure         func(context.Context, membership.Change) ([]membership.Member, error) // see operations.Operator
 }
 
 // Mover notices that the member has a new address, and carries out --new-peer-urls.
@@ -233,7 +233,7 @@ func (v *Mover) Run(ctx context.Context) error {
 		case err == nil || ctx.Err() != nil:
 			v.obstacle.Store("")
 			continue
-		case member.IsClosed(v.Ready) && !v.Addresses.isRedirected():
+		case chans.IsClosed(v.Ready) && !v.Addresses.isRedirected():
 			needless++
 		}
 

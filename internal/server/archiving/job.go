@@ -16,11 +16,11 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
 	"github.com/dolmen-io/dolmen/internal/base/release"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -160,7 +160,7 @@ func (j *Job) archive(ctx context.Context) {
 
 // Reload wakes Run and archive after the settings have changed.
 func (j *Job) Reload() {
-	member.Wake(j.reloaded)
+	chans.Wake(j.reloaded)
 }
 
 // restTimeout limits how long ArchiveRest delays the stop of the member.

@@ -23,7 +23,7 @@ type Backup struct {
 	Flags    *config.Config
 	MemberID uint64
 
-	AreFilesGone, IsHalted func() bool // see member.DiskMonitor
+	AreFilesGone, IsHalted func() bool // see diskspace.Monitor
 	AppliedIndex, Leader   func() uint64
 	Roster                 membership.Roster
 

@@ -15,10 +15,10 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -263,7 +263,7 @@ func (p ReadProbe) Read(ctx context.Context, serializable bool) error {
 	v.Release()
 
 	// The wait for the first copy has a check of its own, which a probe may exclude.
-	if serializable || member.IsClosed(p.Ready) || p.AwaitsFirstCopy() {
+	if serializable || chans.IsClosed(p.Ready) || p.AwaitsFirstCopy() {
 		return nil
 	}
 	return errors.New("this member is starting, and serves no clients yet")
@@ -275,7 +275,7 @@ type Sources struct {
 
 	KnowsLeader, AuditBlocks, AwaitsFirstCopy func() bool
 
-	// CheckDisk and CheckAllDisks are Check and CheckAll of member.DiskMonitor.
+	// CheckDisk and CheckAllDisks are Check and CheckAll of diskspace.Monitor.
 	CheckDisk, CheckAllDisks func() error
 }
 

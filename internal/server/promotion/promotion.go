@@ -13,8 +13,8 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -46,7 +46,7 @@ type Promoter struct {
 	// LastJoinRequest returns when another machine has last asked to join.
 	LastJoinRequest func() time.Time
 
-	// Promote is member.Operator.PromoteByLeader.
+	// Promote is operations.Operator.PromoteByLeader.
 	Promote func(ctx context.Context, id uint64, by auth.ForwardedCaller) ([]membership.Member, error)
 }
 
@@ -76,7 +76,7 @@ func (p *Promoter) Run(ctx context.Context) error {
 			return nil
 		}
 
-		isReady := member.IsClosed(p.Ready)
+		isReady := chans.IsClosed(p.Ready)
 		if isReady && mayBeScaledAway(p.Flags.Pod, members, time.Since(started)) {
 			logPause()
 		} else if isReady && mayVote(members, p.isConnected, p.isAnotherJoining()) {

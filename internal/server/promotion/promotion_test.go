@@ -11,8 +11,8 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest/observer"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -59,7 +59,7 @@ func TestRun(t *testing.T) {
 			ActiveSince:     func(uint64) time.Time { return began },
 			LastJoinRequest: func() time.Time { return time.Time{} },
 			Promote: func(context.Context, uint64, auth.ForwardedCaller) ([]membership.Member, error) {
-				require.True(t, member.IsClosed(ready))
+				require.True(t, chans.IsClosed(ready))
 				if requests++; requests < 3 {
 					return nil, errors.New("the learner lags")
 				}

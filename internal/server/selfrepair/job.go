@@ -55,7 +55,7 @@ type JobConfig struct {
 	// CheckFiles is datadir.Directory.CheckFiles, as of a moment ago.
 	CheckFiles func() error
 
-	// OthersTakeWrites is member.Forwarder.OthersTakeWrites.
+	// OthersTakeWrites is forwarding.Forwarder.OthersTakeWrites.
 	OthersTakeWrites func(context.Context) bool
 
 	// CheckStart returns an error if the member could not be opened with its running settings.

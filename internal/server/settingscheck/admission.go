@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/operations"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -19,7 +19,7 @@ const admissionTimeout = time.Second
 // AskLearnerTerms returns the terms on which the members accept a new learner. It asks them anew,
 // because one may just have been restarted with another limit. For a silent member, its last report
 // counts.
-func (c *Checker) AskLearnerTerms(ctx context.Context) member.LearnerTerms {
+func (c *Checker) AskLearnerTerms(ctx context.Context) operations.LearnerTerms {
 	ctx, cancel := context.WithTimeout(ctx, admissionTimeout)
 	defer cancel()
 
@@ -44,7 +44,7 @@ func (c *Checker) AskLearnerTerms(ctx context.Context) member.LearnerTerms {
 	requests.Wait()
 
 	// The limit of a read replica counts only if no other member reports one.
-	terms := member.LearnerTerms{Limit: c.Flags.MaxLearners}
+	terms := operations.LearnerTerms{Limit: c.Flags.MaxLearners}
 	isProvisional := !c.Roster.Role().Can(membership.IsAwaited)
 	for i, other := range others {
 		limit, isKnown := learnerLimitOf(reports[i].settings)

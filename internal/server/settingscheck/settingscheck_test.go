@@ -12,7 +12,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/base/release"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/operations"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -134,18 +134,18 @@ func TestAskLearnerTerms(t *testing.T) {
 	all := cluster{}
 	a, r := all.add(members, members[0], withLimit(5)), all.add(members, replica, withLimit(1))
 	all.add(members, members[1], withLimit(5))
-	require.Equal(t, member.LearnerTerms{Limit: 5, Unaware: []string{"c"}}, a.AskLearnerTerms(t.Context()),
+	require.Equal(t, operations.LearnerTerms{Limit: 5, Unaware: []string{"c"}}, a.AskLearnerTerms(t.Context()),
 		"a read replica's limit does not count, and c has never answered")
 
 	all.add(members, members[2], withLimit(1))
 	a.compare(t.Context())
 	delete(all, 3)
-	require.Equal(t, member.LearnerTerms{Limit: 1, LimitedBy: "c"}, a.AskLearnerTerms(t.Context()),
+	require.Equal(t, operations.LearnerTerms{Limit: 1, LimitedBy: "c"}, a.AskLearnerTerms(t.Context()),
 		"the last report of a silent member counts")
 
 	all.add(members, members[2], withLimit(4))
 	for _, asker := range []*Checker{a, r} {
-		require.Equal(t, member.LearnerTerms{Limit: 4, LimitedBy: "c"}, asker.AskLearnerTerms(t.Context()))
+		require.Equal(t, operations.LearnerTerms{Limit: 4, LimitedBy: "c"}, asker.AskLearnerTerms(t.Context()))
 	}
 
 	r.compare(t.Context())

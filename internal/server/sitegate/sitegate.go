@@ -11,9 +11,9 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/consensus"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -53,7 +53,7 @@ func New(c Config) *Gate { return &Gate{Config: c, dropped: make(chan struct{}, 
 func (g *Gate) Send(msgs []*raftpb.Message) {
 	if slices.ContainsFunc(msgs, g.mustDrop) {
 		msgs = slices.DeleteFunc(slices.Clone(msgs), g.mustDrop)
-		member.Wake(g.dropped)
+		chans.Wake(g.dropped)
 	}
 	g.Next.Send(msgs)
 }

@@ -20,10 +20,10 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -149,7 +149,7 @@ func (f *FirstRun) CompleteRuns(members []membership.Member) []membership.Member
 	return membership.CompleteRuns(members, *f.ran.Load())
 }
 
-func (f *FirstRun) isOver() bool { return member.IsClosed(f.over) }
+func (f *FirstRun) isOver() bool { return chans.IsClosed(f.over) }
 
 // membersInterval is how often a member is asked again after it has confirmed that this one never
 // ran. Its answer names the members that were added meanwhile. They must be asked too, because one

@@ -13,7 +13,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/memory"
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/diskspace"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
@@ -327,7 +327,7 @@ func (t memberTransport) sendSnapshot(promise *raftpb.Message) {
 			t.node.ReportSnapshot(m.GetTo(), failed)
 		})
 	}
-	if t.disks.levels.Of(m.GetTo(), t.now()) == member.DiskFull {
+	if t.disks.levels.Of(m.GetTo(), t.now()) == diskspace.DiskFull {
 		t.afterFunc(time.Second, func() { report(true) }) // it has no room for the snapshot
 		return
 	}

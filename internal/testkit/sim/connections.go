@@ -6,7 +6,7 @@ import (
 
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 
-	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/diskspace"
 	"github.com/dolmen-io/dolmen/internal/peers"
 )
 
@@ -80,7 +80,7 @@ func (m *simMember) isConnected(id uint64) bool {
 // reported a full disk. Otherwise a leader that such voters block would never step down.
 func (m *simMember) checkFullVoters(voters []uint64) {
 	for _, id := range voters {
-		isFull := id != m.id && m.disks.levels.Of(id, m.now()) == member.DiskFull
+		isFull := id != m.id && m.disks.levels.Of(id, m.now()) == diskspace.DiskFull
 		if isFull && m.reaches(id) && !slices.Contains(m.disks.decision.FullMembers, id) {
 			m.world.reportViolation("connected", "%s overlooks the full disk of %x, which it reaches", m.name, id)
 		}

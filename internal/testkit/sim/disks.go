@@ -12,6 +12,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/diskspace"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/testkit/clientcheck"
 	"github.com/dolmen-io/dolmen/internal/testkit/crashfs"
@@ -33,10 +34,10 @@ const (
 // diskMonitor is what a member's process knows about the free space, as internal/member.Monitor
 // keeps it.
 type diskMonitor struct {
-	levels       *member.DiskLevels
-	decision     member.DiskDecision
+	levels       *diskspace.Levels
+	decision     diskspace.Decision
 	haltedSince  time.Duration
-	reported     member.DiskLevel
+	reported     diskspace.Level
 	nextHandOver time.Duration
 	// mayRefuse says that there is a reason to refuse writes.
 	mayRefuse bool
@@ -139,7 +140,7 @@ func (m *simMember) monitorDisk() {
 	d.decision = d.levels.Decide(st.Voters, m.isConnected, m.now())
 	m.checkFullVoters(st.Voters)
 	if w.options.bugs.refuseWhenLow {
-		d.decision = member.DiskDecision{RefuseData: own != member.DiskAmple, MayLead: true}
+		d.decision = diskspace.Decision{RefuseData: own != diskspace.DiskAmple, MayLead: true}
 	}
 	if d.decision.Halt && !halted {
 		d.haltedSince = w.now
@@ -151,16 +152,16 @@ func (m *simMember) monitorDisk() {
 		d.nextHandOver = w.now + handOverPause
 		m.node.HandOver(d.decision.Successors)
 	}
-	if m.ticks%uint64(member.ReportInterval/tickInterval) == 0 &&
-		(own != member.DiskAmple || d.reported != member.DiskAmple) {
+	if m.ticks%uint64(diskspace.ReportInterval/tickInterval) == 0 &&
+		(own != diskspace.DiskAmple || d.reported != diskspace.DiskAmple) {
 		d.reported = own
-		m.reportDisk(member.DiskReport{Member: m.id, Level: own})
+		m.reportDisk(diskspace.Report{Member: m.id, Level: own})
 	}
 }
 
 // reportDisk tells the other members about the member's disk. They answer with the same about
 // theirs.
-func (m *simMember) reportDisk(own member.DiskReport) {
+func (m *simMember) reportDisk(own diskspace.Report) {
 	w := m.world
 	for _, other := range w.presentMembers() {
 		if other == m || w.net.isLost(m.id, other.id) {
@@ -169,7 +170,7 @@ func (m *simMember) reportDisk(own member.DiskReport) {
 		w.afterFunc(w.net.messageDelay(), func() {
 			other.afterFunc(0, func() {
 				other.disks.levels.Record(own, other.now())
-				answer := member.DiskReport{Member: other.id, Level: other.disks.levels.Own()}
+				answer := diskspace.Report{Member: other.id, Level: other.disks.levels.Own()}
 				if !w.net.isLost(other.id, m.id) {
 					m.afterFunc(w.net.messageDelay(), func() { m.disks.levels.Record(answer, m.now()) })
 				}

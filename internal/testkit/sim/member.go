@@ -16,6 +16,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/memory"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/diskspace"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
@@ -202,7 +203,7 @@ func (m *simMember) openAndRun() error {
 		return err
 	}
 	cfg.Log = limitedLog{w.memberLogs.CheckStart(&m.who, &cfg), m}
-	m.disks = diskMonitor{levels: member.NewDiskLevels(m.id)}
+	m.disks = diskMonitor{levels: diskspace.NewLevels(m.id)}
 	m.connections = map[uint64]*connection{}
 	if cfg, err = m.followForce(cfg); err != nil {
 		return err

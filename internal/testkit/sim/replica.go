@@ -35,7 +35,7 @@ func (w *world) addReplica() {
 	w.addLearner(w.newIdentity(true).AsReplica(), func() { w.endChange(time.Second, 5*time.Second) })
 }
 
-// limitLearners gives the addition of a learner its limit, as member.Operator does.
+// limitLearners gives the addition of a learner its limit, as operations.Operator does.
 func (w *world) limitLearners(c membership.Change) membership.Change {
 	if w.hasReplica() && c.Kind == membership.AddLearnerNode {
 		c.MaxLearners = learnersWithReplica

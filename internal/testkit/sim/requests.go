@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
@@ -12,8 +13,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/lease"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
 const (
@@ -285,7 +284,7 @@ func (w *world) findNewestLeader() (newest leadership) {
 	return newest
 }
 
-// findSuccessors does what member.SuccessorFinder does.
+// findSuccessors does what operations.SuccessorFinder does.
 func (m *simMember) findSuccessors() {
 	w, st := m.world, m.node.Status()
 	if !st.ApplierStalled || st.Lead != st.ID || m.ticks%(electionTicks/2) != 0 {

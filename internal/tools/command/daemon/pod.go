@@ -6,8 +6,8 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/pod"
 )
@@ -60,7 +60,7 @@ func (m *podMember) Stop(ctx context.Context) error {
 	m.pod.FinishScaleDown(ctx, m.runningMember)
 
 	// If that has removed this member, the pod has to note it before the process ends.
-	if member.IsClosed(m.runningMember.Done()) {
+	if chans.IsClosed(m.runningMember.Done()) {
 		select {
 		case <-m.done:
 		case <-ctx.Done():

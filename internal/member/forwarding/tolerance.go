@@ -1,4 +1,4 @@
-package member
+package forwarding
 
 import (
 	"context"
@@ -6,6 +6,7 @@ import (
 	"strconv"
 	"sync"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member/datacheck"
 	"github.com/dolmen-io/dolmen/internal/protocol"
@@ -63,7 +64,7 @@ func (f *Forwarder) Faults() membership.Faults {
 		membership.DiskStalled.If(st.DiskStalled) |
 		membership.OtherData.If(f.cfg.IsOutvoted()) |
 		membership.Damaged.If(f.cfg.IsDamaged()) |
-		membership.Stopping.If(IsClosed(f.cfg.Stopping) || IsClosed(f.cfg.Halted)) |
+		membership.Stopping.If(chans.IsClosed(f.cfg.Stopping) || chans.IsClosed(f.cfg.Halted)) |
 		membership.NoLeader.If(st.Lead == 0) |
 		membership.Lags.If(f.view.Load().lags) |
 		membership.NoVote.If(st.IsLearner) |
@@ -182,3 +183,28 @@ func (f *Forwarder) judgeVoters(
 	v.AreLinked = func(a, b string) bool { return slices.Contains(connected[a], b) && slices.Contains(connected[b], a) }
 	return v, isKnown
 }
+
+// RecheckStart is FaultsOf, but asks a member again if it was starting in the last round of Run. A
+// rolling restart stops the leader as soon as the previous member is ready.
+func (f *Forwarder) RecheckStart(ctx context.Context, id uint64) membership.Faults {
+	if faults := f.FaultsOf(id); faults&membership.Starting == 0 {
+		return faults
+	}
+	return f.AskFaults(ctx, id)
+}
+
+// AskFaults is FaultsOf, but asks another member again. If that fails, its last answer counts.
+func (f *Forwarder) AskFaults(ctx context.Context, id uint64) membership.Faults {
+	faults, members := f.FaultsOf(id), f.cfg.Roster.Contacts()
+	at := slices.IndexFunc(members, func(m membership.Member) bool { return m.ID == id })
+	if at < 0 {
+		return faults
+	}
+	if p, err := f.cfg.AskProgress(ctx, members[at]); err == nil {
+		return f.faultsIn(id, p)
+	}
+	return faults
+}
+
+// Roster returns the members as the forwarder knows them.
+func (f *Forwarder) Roster() membership.Roster { return f.cfg.Roster }

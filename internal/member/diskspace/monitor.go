@@ -1,4 +1,19 @@
-package member
+// Package diskspace keeps a cluster working while disks fill up. Monitor reads the free space,
+// reports it to the other members, and carries out the decisions of Levels.
+//
+// A member writes every entry that the cluster commits, so it saves no space by refusing the writes
+// of its own clients. Writes are refused only when a majority of the members has no room. Until
+// then, a member whose disk fills up transfers leadership and keeps working. When its disk is full,
+// it takes no more entries and leaves the work to the other members. It catches up when there is
+// room again.
+//
+// A member with a full disk still votes, and accepts a new leader's empty entry. The only voter of
+// a cluster also accepts deletes and compactions.
+//
+// Too few inodes, a directory that permits no new files, and files that were deleted or replaced
+// count like a full disk. With the last two, even the only voter takes no entries. Without its
+// files, a member acknowledges no write, but keeps running: it may have the last copy of the data.
+package diskspace
 
 import (
 	"context"
@@ -12,6 +27,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/base/units"
@@ -32,19 +48,19 @@ const (
 	handOverPause, fullHandOverPause = 10, 2
 )
 
-// DiskConsensus is the part of consensus.Node that a DiskMonitor uses.
-type DiskConsensus interface {
+// Consensus is the part of consensus.Node that a Monitor uses.
+type Consensus interface {
 	Status() consensus.Status
 	SetDiskFull(full, mayLead bool)
 	SetFullMembers(ids []uint64)
 	HandOver(to []uint64)
 }
 
-// DiskMonitorConfig configures a DiskMonitor.
-type DiskMonitorConfig struct {
+// Config configures a Monitor.
+type Config struct {
 	Logger          *zap.Logger
 	MemberID        uint64
-	Consensus       DiskConsensus
+	Consensus       Consensus
 	ElectionTimeout time.Duration
 
 	// ReadSpace returns the free space of the disk.
@@ -64,18 +80,18 @@ type DiskMonitorConfig struct {
 	IsConnected func(id uint64) bool
 
 	// SendReport sends a report to another member and returns that member's own.
-	SendReport func(context.Context, membership.Member, DiskReport) (DiskReport, error)
+	SendReport func(context.Context, membership.Member, Report) (Report, error)
 }
 
-// DiskMonitor monitors the free space of a member and of the others. Its methods may be called from
+// Monitor monitors the free space of a member and of the others. Its methods may be called from
 // any goroutine.
-type DiskMonitor struct {
-	cfg DiskMonitorConfig
+type Monitor struct {
+	cfg Config
 
 	// changed wakes RunReports when the level of this member's disk changes. It has capacity 1.
 	changed chan struct{}
 
-	// These flags publish the last DiskDecision. Only update writes them and the other atomic
+	// These flags publish the last Decision. Only update writes them and the other atomic
 	// fields.
 	refusesData, refusesAll, refusesUntilReconnect atomic.Bool
 
@@ -94,7 +110,7 @@ type DiskMonitor struct {
 
 	mu struct {
 		sync.Mutex
-		levels *DiskLevels
+		levels *Levels
 		space  files.Space // of the last check
 
 		// After a snapshot was refused for lack of space, snapshotBytes is the space that it needs.
@@ -104,11 +120,11 @@ type DiskMonitor struct {
 	}
 }
 
-// NewDiskMonitor returns a DiskMonitor that has checked the free space once, so that a member with
+// NewMonitor returns a Monitor that has checked the free space once, so that a member with
 // a full disk takes no entries from the start. Run and RunReports start it.
-func NewDiskMonitor(c DiskMonitorConfig) *DiskMonitor {
-	m := &DiskMonitor{cfg: c, changed: make(chan struct{}, 1)}
-	m.mu.levels = NewDiskLevels(c.MemberID)
+func NewMonitor(c Config) *Monitor {
+	m := &Monitor{cfg: c, changed: make(chan struct{}, 1)}
+	m.mu.levels = NewLevels(c.MemberID)
 	never := make(chan struct{})
 	m.halted.Store(&never)
 	m.update(time.Now())
@@ -116,7 +132,7 @@ func NewDiskMonitor(c DiskMonitorConfig) *DiskMonitor {
 }
 
 // Run checks the free space every pollInterval until ctx ends.
-func (m *DiskMonitor) Run(ctx context.Context) error {
+func (m *Monitor) Run(ctx context.Context) error {
 	deadline.Every(ctx, pollInterval, m.update)
 	return nil
 }
@@ -127,7 +143,7 @@ func (m *DiskMonitor) Run(ctx context.Context) error {
 //
 // If the free space cannot be read, the disk counts as having room, unless this member still waits
 // for room for a snapshot that it has refused.
-func (m *DiskMonitor) update(now time.Time) {
+func (m *Monitor) update(now time.Time) {
 	// After an error, space is zero and is used all the same. Measure takes it for DiskAmple,
 	// because the reserve is zero too. A refused snapshot does not fit into it.
 	space, err := m.cfg.ReadSpace()
@@ -180,7 +196,7 @@ func (m *DiskMonitor) update(now time.Time) {
 
 // handOverIfDue transfers leadership from this member to a voter with more room, if the decision
 // names one and the pause after the last attempt is over.
-func (m *DiskMonitor) handOverIfDue(d DiskDecision, now time.Time) {
+func (m *Monitor) handOverIfDue(d Decision, now time.Time) {
 	if len(d.Successors) == 0 || now.Before(m.nextHandOver) {
 		return
 	}
@@ -201,10 +217,10 @@ func (m *DiskMonitor) handOverIfDue(d DiskDecision, now time.Time) {
 
 // lacksBytes reports whether a level other than DiskAmple is due to the free bytes. logCause has
 // the log lines for all other causes.
-func (m *DiskMonitor) lacksBytes() bool { return m.ownReport().Cause == "" }
+func (m *Monitor) lacksBytes() bool { return m.ownReport().Cause == "" }
 
-// logCause logs a new value of DiskReport.Cause.
-func (m *DiskMonitor) logCause(cause string, space files.Space) {
+// logCause logs a new value of Report.Cause.
+func (m *Monitor) logCause(cause string, space files.Space) {
 	switch cause {
 	case protocol.FilesGone:
 		m.cfg.Logger.Error(
@@ -224,17 +240,17 @@ func (m *DiskMonitor) logCause(cause string, space files.Space) {
 }
 
 // Obstacle returns the files.Space.Obstacle of the last check.
-func (m *DiskMonitor) Obstacle() error {
+func (m *Monitor) Obstacle() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.mu.space.Obstacle
 }
 
 // AreFilesGone reports whether the last check has found files of this member deleted or replaced.
-func (m *DiskMonitor) AreFilesGone() bool { return m.filesGone.Load() }
+func (m *Monitor) AreFilesGone() bool { return m.filesGone.Load() }
 
-// haltError returns why a member that has halted takes no more entries.
-func (m *DiskMonitor) haltError() error {
+// HaltError returns why a member that has halted takes no more entries.
+func (m *Monitor) HaltError() error {
 	if m.AreFilesGone() {
 		return request.ErrFilesGone
 	}
@@ -243,18 +259,18 @@ func (m *DiskMonitor) haltError() error {
 
 // AreWritesStoppedByLostFiles reports whether no majority can commit, and a member's files are
 // gone. A snapshot is urgent then, so its login must work without the log.
-func (m *DiskMonitor) AreWritesStoppedByLostFiles() (isSo bool) {
+func (m *Monitor) AreWritesStoppedByLostFiles() (isSo bool) {
 	if m.RefusesAll() {
-		m.EachLevel(func(member membership.Member, level DiskLevel) {
+		m.EachLevel(func(member membership.Member, level Level) {
 			isSo = isSo || level == DiskFull && m.cause(member.ID) == protocol.FilesGone
 		})
 	}
 	return isSo
 }
 
-// mayLoseEntries reports whether a restart may lack the entries that were just stored. The raft log
+// MayLoseEntries reports whether a restart may lack the entries that were just stored. The raft log
 // notices that before the next check does.
-func (m *DiskMonitor) mayLoseEntries() bool {
+func (m *Monitor) MayLoseEntries() bool {
 	return m.AreFilesGone() || m.cfg.IsLogGone != nil && m.cfg.IsLogGone()
 }
 
@@ -264,8 +280,8 @@ func (m *DiskMonitor) mayLoseEntries() bool {
 //
 // reportChange logs only changes from and to DiskAmple; setHalted logs a full disk. spaceKnown is
 // false if the free space could not be read. DiskAmple is then only assumed, and is not logged.
-func (m *DiskMonitor) reportChange(before, after DiskLevel, spaceKnown bool) {
-	Wake(m.changed)
+func (m *Monitor) reportChange(before, after Level, spaceKnown bool) {
+	chans.Wake(m.changed)
 	free, reserve := zap.Int64("free-bytes", m.free.Load()), zap.Int64("reserve-bytes", m.reserve.Load())
 	switch {
 	case after > before: // the disk has become fuller
@@ -283,7 +299,7 @@ func (m *DiskMonitor) reportChange(before, after DiskLevel, spaceKnown bool) {
 // setHalted records whether this member has stopped taking entries because its disk is full, and
 // logs each change. A halt closes the channel that Halted returns. The end of the halt replaces
 // that channel by an open one.
-func (m *DiskMonitor) setHalted(halt bool) {
+func (m *Monitor) setHalted(halt bool) {
 	if m.IsHalted() == halt {
 		return
 	}
@@ -305,7 +321,7 @@ func (m *DiskMonitor) setHalted(halt bool) {
 	m.cfg.Logger.Info("this member takes writes again", free, reserve)
 }
 
-func (m *DiskMonitor) logRefusal(refused bool) {
+func (m *Monitor) logRefusal(refused bool) {
 	if refused && m.Obstacle() != nil {
 		return // free space would not help, and logCause has said what does
 	}
@@ -320,38 +336,38 @@ func (m *DiskMonitor) logRefusal(refused bool) {
 
 // RefusesData reports whether writes that add data are refused because a majority of the members
 // has no room for them.
-func (m *DiskMonitor) RefusesData() bool { return m.refusesData.Load() }
+func (m *Monitor) RefusesData() bool { return m.refusesData.Load() }
 
 // RefusesAll reports whether all writes are refused, because full disks leave no majority that
 // could take them.
-func (m *DiskMonitor) RefusesAll() bool { return m.refusesAll.Load() }
+func (m *Monitor) RefusesAll() bool { return m.refusesAll.Load() }
 
 // RefusesUntilReconnect reports whether writes are refused only until disconnected members
 // reconnect.
-func (m *DiskMonitor) RefusesUntilReconnect() bool { return m.refusesUntilReconnect.Load() }
+func (m *Monitor) RefusesUntilReconnect() bool { return m.refusesUntilReconnect.Load() }
 
 // Halted returns a channel that is closed while this member takes no more entries. It applies the
 // remaining entries only when its disk has room.
-func (m *DiskMonitor) Halted() <-chan struct{} { return *m.halted.Load() }
+func (m *Monitor) Halted() <-chan struct{} { return *m.halted.Load() }
 
 // IsHalted reports whether this member takes no more entries.
-func (m *DiskMonitor) IsHalted() bool { return IsClosed(m.Halted()) }
+func (m *Monitor) IsHalted() bool { return chans.IsClosed(m.Halted()) }
 
 // IsFull reports whether the disk of a member is full. The member cannot lead then, nor store a
 // snapshot.
-func (m *DiskMonitor) IsFull(id uint64) bool { return m.level(id) == DiskFull }
+func (m *Monitor) IsFull(id uint64) bool { return m.level(id) == DiskFull }
 
-func (m *DiskMonitor) level(id uint64) DiskLevel {
+func (m *Monitor) level(id uint64) Level {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.mu.levels.Of(id, time.Now())
 }
 
-// DiskUsage is the free space of this member's disk, in bytes.
-type DiskUsage struct {
+// Usage is the free space of this member's disk, in bytes.
+type Usage struct {
 	Free, Reserve int64
 
-	// Cause is that of this member's DiskReport.
+	// Cause is that of this member's Report.
 	Cause string
 
 	// Low says that less than Reserve is free.
@@ -359,20 +375,20 @@ type DiskUsage struct {
 }
 
 // IsKnown reports whether the disk has told its free space.
-func (u DiskUsage) IsKnown() bool { return u.Reserve > 0 }
+func (u Usage) IsKnown() bool { return u.Reserve > 0 }
 
 // Usage returns the result of the last check.
-func (m *DiskMonitor) Usage() DiskUsage {
+func (m *Monitor) Usage() Usage {
 	own := m.ownReport()
-	return DiskUsage{Free: m.free.Load(), Reserve: m.reserve.Load(), Cause: own.Cause, Low: own.Level != DiskAmple}
+	return Usage{Free: m.free.Load(), Reserve: m.reserve.Load(), Cause: own.Cause, Low: own.Level != DiskAmple}
 }
 
 // IsLeftBehind reports whether the other members continue without this one because its disk is
 // full. Clients should then use the other members.
-func (m *DiskMonitor) IsLeftBehind() bool { return m.IsHalted() && !m.RefusesAll() }
+func (m *Monitor) IsLeftBehind() bool { return m.IsHalted() && !m.RefusesAll() }
 
 // Check returns an error if clients should use other members because of this member's disk.
-func (m *DiskMonitor) Check() error {
+func (m *Monitor) Check() error {
 	u := m.Usage()
 	var problem string
 	switch obstacle := m.Obstacle(); {
@@ -393,7 +409,7 @@ func (m *DiskMonitor) Check() error {
 }
 
 // CheckAll returns an error that names the members whose disks are not DiskAmple.
-func (m *DiskMonitor) CheckAll() error {
+func (m *Monitor) CheckAll() error {
 	var all []error
 	for _, problem := range m.Problems() {
 		all = append(all, errors.New(problem))
@@ -402,8 +418,8 @@ func (m *DiskMonitor) CheckAll() error {
 }
 
 // Problems names the members whose disks are not DiskAmple, this one included.
-func (m *DiskMonitor) Problems() (all []string) {
-	m.EachLevel(func(member membership.Member, level DiskLevel) {
+func (m *Monitor) Problems() (all []string) {
+	m.EachLevel(func(member membership.Member, level Level) {
 		name := member.Name
 		if name == "" {
 			name = types.ID(member.ID).String()
@@ -415,8 +431,8 @@ func (m *DiskMonitor) Problems() (all []string) {
 	return all
 }
 
-// cause returns the DiskReport.Cause of a member whose level is not DiskAmple.
-func (m *DiskMonitor) cause(id uint64) string {
+// cause returns the Report.Cause of a member whose level is not DiskAmple.
+func (m *Monitor) cause(id uint64) string {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if id == m.cfg.MemberID {
@@ -427,7 +443,7 @@ func (m *DiskMonitor) cause(id uint64) string {
 
 // EachLevel calls fn with the level of each member's disk. It leaves out other read replicas,
 // because their disks do not affect this member.
-func (m *DiskMonitor) EachLevel(fn func(member membership.Member, level DiskLevel)) {
+func (m *Monitor) EachLevel(fn func(member membership.Member, level Level)) {
 	for _, member := range m.cfg.Members() {
 		if member.ID == m.cfg.MemberID || member.Role().Can(membership.IsAwaited) {
 			fn(member, m.level(member.ID))
@@ -451,7 +467,7 @@ const (
 //
 // After a refusal, this member counts as full until totalBytes fit, but at most for
 // snapshotPatience. Meanwhile a leader of this version sends it no other snapshot.
-func (m *DiskMonitor) AdmitSnapshot(partBytes, totalBytes int64) error {
+func (m *Monitor) AdmitSnapshot(partBytes, totalBytes int64) error {
 	space, err := m.cfg.ReadSpace()
 	if err != nil || space.FitsData(partBytes) {
 		return nil // an unknown space is no reason to refuse
@@ -490,7 +506,7 @@ func spaceOfRefusingVolume(s files.Space) (free, reserve int64) {
 
 // snapshotLacksSpaceLocked reports whether there is still no room for a snapshot that was refused.
 // The caller holds m.mu.
-func (m *DiskMonitor) snapshotLacksSpaceLocked(s files.Space, now time.Time) bool {
+func (m *Monitor) snapshotLacksSpaceLocked(s files.Space, now time.Time) bool {
 	// If no snapshot was refused, snapshotUntil is zero and so in the past.
 	if now.After(m.mu.snapshotUntil) || s.FitsData(m.mu.snapshotBytes) {
 		m.mu.snapshotBytes, m.mu.snapshotUntil = 0, time.Time{}
@@ -501,14 +517,14 @@ func (m *DiskMonitor) snapshotLacksSpaceLocked(s files.Space, now time.Time) boo
 
 // LimitSnapshot wraps the body of another member's snapshot, which the caller writes to disk. The
 // returned reader fails before the disk is full.
-func (m *DiskMonitor) LimitSnapshot(body io.ReadCloser) io.ReadCloser {
+func (m *Monitor) LimitSnapshot(body io.ReadCloser) io.ReadCloser {
 	return &limitedSnapshot{ReadCloser: body, monitor: m}
 }
 
 // limitedSnapshot checks the free space after every snapshotStep bytes.
 type limitedSnapshot struct {
 	io.ReadCloser
-	monitor       *DiskMonitor
+	monitor       *Monitor
 	read, checked int64 // bytes read in total, and up to the last check
 }
 

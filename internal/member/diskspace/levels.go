@@ -1,4 +1,4 @@
-package member
+package diskspace
 
 import (
 	"context"
@@ -18,12 +18,12 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// DiskLevel says how full the disk of a member is.
-type DiskLevel int
+// Level says how full the disk of a member is.
+type Level int
 
 const (
 	// DiskAmple says that there is room.
-	DiskAmple DiskLevel = iota
+	DiskAmple Level = iota
 
 	// DiskLow says that less than the reserve is free. The member keeps working, but another one
 	// should lead.
@@ -35,7 +35,7 @@ const (
 )
 
 // levelOf returns the level for the free space.
-func levelOf(s files.Space) DiskLevel {
+func levelOf(s files.Space) Level {
 	switch {
 	case s.IsFull():
 		return DiskFull
@@ -45,10 +45,10 @@ func levelOf(s files.Space) DiskLevel {
 	return DiskAmple
 }
 
-// DiskReport tells the other members how full a member's disk is.
-type DiskReport struct {
-	Member uint64    `json:"member"`
-	Level  DiskLevel `json:"level"`
+// Report tells the other members how full a member's disk is.
+type Report struct {
+	Member uint64 `json:"member"`
+	Level  Level  `json:"level"`
 	// Room is files.Space.DataRoom. It is 0 if that is unknown, as for older versions.
 	Room int64 `json:"room,omitempty"`
 	// Cause is the one of protocol.DiskFaults that explains Level, "" for too few free bytes.
@@ -56,7 +56,7 @@ type DiskReport struct {
 }
 
 const (
-	// ReportInterval is how often a member sends its DiskReport while its level is not DiskAmple.
+	// ReportInterval is how often a member sends its Report while its level is not DiskAmple.
 	ReportInterval = time.Second
 
 	// reportLifetime is how long a report is valid. A member that has gone silent may have room
@@ -64,12 +64,12 @@ const (
 	reportLifetime = 5 * ReportInterval
 )
 
-// DiskLevels has the disk levels of a cluster, as one member knows them. Members that have not
-// reported count as DiskAmple. Members of etcd and of older versions never report. DiskLevels takes
+// Levels has the disk levels of a cluster, as one member knows them. Members that have not
+// reported count as DiskAmple. Members of etcd and of older versions never report. Levels takes
 // the time as an argument, and is not safe for concurrent use.
-type DiskLevels struct {
+type Levels struct {
 	self     uint64
-	measured DiskLevel // of this member's disk
+	measured Level // of this member's disk
 
 	// lacksSnapshot says that this member needs a snapshot that does not fit its disk.
 	lacksSnapshot bool
@@ -80,18 +80,18 @@ type DiskLevels struct {
 
 // heard is the last report of another member.
 type heard struct {
-	level DiskLevel
+	level Level
 	cause string
 	until time.Time // when the report expires
 }
 
-// NewDiskLevels returns DiskLevels in which all members are DiskAmple.
-func NewDiskLevels(self uint64) *DiskLevels {
-	return &DiskLevels{self: self, others: map[uint64]heard{}}
+// NewLevels returns Levels in which all members are DiskAmple.
+func NewLevels(self uint64) *Levels {
+	return &Levels{self: self, others: map[uint64]heard{}}
 }
 
 // Own returns the level of this member's disk.
-func (l *DiskLevels) Own() DiskLevel {
+func (l *Levels) Own() Level {
 	if l.lacksSnapshot {
 		return DiskFull
 	}
@@ -100,7 +100,7 @@ func (l *DiskLevels) Own() DiskLevel {
 
 // Measure sets the level of this member's disk. A disk that was full counts as full until the whole
 // reserve is free. Otherwise the member would halt and resume for each segment.
-func (l *DiskLevels) Measure(s files.Space) {
+func (l *Levels) Measure(s files.Space) {
 	next := levelOf(s)
 	if next == DiskLow && l.measured == DiskFull {
 		next = DiskFull
@@ -109,7 +109,7 @@ func (l *DiskLevels) Measure(s files.Space) {
 }
 
 // Record records the report of another member. The caller must know that there is such a member.
-func (l *DiskLevels) Record(r DiskReport, now time.Time) {
+func (l *Levels) Record(r Report, now time.Time) {
 	if r.Level == DiskAmple {
 		delete(l.others, r.Member)
 	} else if r.Member != l.self {
@@ -118,7 +118,7 @@ func (l *DiskLevels) Record(r DiskReport, now time.Time) {
 }
 
 // Of returns the level of a member's disk.
-func (l *DiskLevels) Of(id uint64, now time.Time) DiskLevel {
+func (l *Levels) Of(id uint64, now time.Time) Level {
 	if id == l.self {
 		return l.Own()
 	}
@@ -128,8 +128,8 @@ func (l *DiskLevels) Of(id uint64, now time.Time) DiskLevel {
 	return DiskAmple
 }
 
-// DiskDecision says how a member reacts to the disk levels of its cluster.
-type DiskDecision struct {
+// Decision says how a member reacts to the disk levels of its cluster.
+type Decision struct {
 	// RefuseData says that writes that add data are refused, because no majority of the voters is
 	// at DiskAmple, or because RefuseAll is set.
 	RefuseData bool
@@ -160,7 +160,7 @@ type DiskDecision struct {
 
 // Decide determines from the disk levels of all voters which writes this member refuses, and
 // whether it may lead. Disconnected voters alone are no reason to refuse writes.
-func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, now time.Time) (d DiskDecision) {
+func (l *Levels) Decide(voters []uint64, isConnected func(id uint64) bool, now time.Time) (d Decision) {
 	if len(voters) == 0 { // a starting member has not applied its own addition yet
 		voters = []uint64{l.self}
 	}
@@ -206,7 +206,7 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 	// If this member is the only voter, no other can take over. So even with a full disk it must
 	// lead, and accept deletes and compactions, which make room.
 	if len(voters) == 1 && voters[0] == l.self {
-		return DiskDecision{RefuseData: ample == 0, MayLead: true, FullMembers: d.FullMembers}
+		return Decision{RefuseData: ample == 0, MayLead: true, FullMembers: d.FullMembers}
 	}
 
 	// Without a writable majority, no write can be committed. But writes are refused here only if a
@@ -233,7 +233,7 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 	return d
 }
 
-// causeOf returns the value of DiskReport.Cause for a disk.
+// causeOf returns the value of Report.Cause for a disk.
 func causeOf(s files.Space) string {
 	switch {
 	case errors.Is(s.Obstacle, files.ErrGone):
@@ -246,8 +246,8 @@ func causeOf(s files.Space) string {
 	return ""
 }
 
-// describe says how full the disk of a member is. cause is that of its DiskReport.
-func (l DiskLevel) describe(member, cause string) string {
+// describe says how full the disk of a member is. cause is that of its Report.
+func (l Level) describe(member, cause string) string {
 	switch {
 	case cause == protocol.FilesGone, cause == protocol.Unwritable, cause == protocol.FewInodes:
 		return protocol.DescribeDisk(cause, member)
@@ -257,10 +257,10 @@ func (l DiskLevel) describe(member, cause string) string {
 	return protocol.DescribeDisk(protocol.DiskLow, member)
 }
 
-// RunReports sends this member's DiskReport to the others until ctx ends. It reports while the
+// RunReports sends this member's Report to the others until ctx ends. It reports while the
 // level is not DiskAmple, and once more when the level returns to DiskAmple. So a cluster with room
 // exchanges no reports.
-func (m *DiskMonitor) RunReports(ctx context.Context) error {
+func (m *Monitor) RunReports(ctx context.Context) error {
 	ticker := deadline.NewTicker(ReportInterval)
 	defer ticker.Stop()
 	previous := DiskAmple // the level at the previous iteration
@@ -280,10 +280,10 @@ func (m *DiskMonitor) RunReports(ctx context.Context) error {
 	}
 }
 
-func (m *DiskMonitor) ownReport() DiskReport {
+func (m *Monitor) ownReport() Report {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return DiskReport{
+	return Report{
 		Member: m.cfg.MemberID, Level: m.mu.levels.Own(), Room: m.room.Load(), Cause: causeOf(m.mu.space),
 	}
 }
@@ -294,7 +294,7 @@ func (m *DiskMonitor) ownReport() DiskReport {
 // A failed request is not retried. While this member's level is not DiskAmple, the next report
 // follows soon. If a member misses the final report of DiskAmple, the previous report expires there
 // after reportLifetime, which has the same effect.
-func (m *DiskMonitor) sendReports(ctx context.Context, own DiskReport) {
+func (m *Monitor) sendReports(ctx context.Context, own Report) {
 	var sending sync.WaitGroup
 	for _, member := range m.cfg.Members() {
 		if member.ID == m.cfg.MemberID || !m.cfg.IsConnected(member.ID) {
@@ -318,7 +318,7 @@ func (m *DiskMonitor) sendReports(ctx context.Context, own DiskReport) {
 // CheckRoomOfOthers asks the other members whether the given number of bytes fits on their disks.
 // The error wraps files.ErrNoRoom, and names each member that lacks the room. Members that do not
 // tell their room pass. So do read replicas, and members with a full disk, which take no entries.
-func (m *DiskMonitor) CheckRoomOfOthers(ctx context.Context, bytes int64) error {
+func (m *Monitor) CheckRoomOfOthers(ctx context.Context, bytes int64) error {
 	own, members := m.ownReport(), membership.WithoutReplicas(m.cfg.Members())
 	errs := make([]error, len(members))
 	var asking sync.WaitGroup
@@ -339,7 +339,7 @@ func (m *DiskMonitor) CheckRoomOfOthers(ctx context.Context, bytes int64) error 
 }
 
 // Receive records the report of another member and returns this member's own.
-func (m *DiskMonitor) Receive(r DiskReport) DiskReport {
+func (m *Monitor) Receive(r Report) Report {
 	members := m.cfg.Members()
 	at := slices.IndexFunc(members, func(other membership.Member) bool { return other.ID == r.Member })
 	if at >= 0 && r.Member != m.cfg.MemberID {
@@ -350,7 +350,7 @@ func (m *DiskMonitor) Receive(r DiskReport) DiskReport {
 
 // record records the report of another member. If that member's disk has become fuller, it logs a
 // warning.
-func (m *DiskMonitor) record(from membership.Member, r DiskReport) {
+func (m *Monitor) record(from membership.Member, r Report) {
 	now := time.Now()
 	m.mu.Lock()
 	before := m.mu.levels.Of(r.Member, now)

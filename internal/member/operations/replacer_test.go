@@ -1,4 +1,4 @@
-package member
+package operations
 
 import (
 	"testing"

@@ -1,4 +1,4 @@
-package member
+package operations
 
 import (
 	"testing"
@@ -6,27 +6,46 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/raft/v3/raftpb"
+	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // peersSince are members that have all been connected since a time.
 type peersSince struct {
-	Peers
+	member.Peers
 	since time.Time
 }
 
 func (p peersSince) ActiveSince(uint64) time.Time { return p.since }
 
+// nowhere is a raft log and a transport that discard everything.
+type nowhere struct{ consensus.Log }
+
+func (nowhere) Append(*raftpb.HardState, []*raftpb.Entry) error { return nil }
+
+func (nowhere) Send([]*raftpb.Message) {}
+
 func TestConnected(t *testing.T) {
 	const leader, follower = 2, 3
-	node := newNode(t, &sentMessages{})
+	node, err := consensus.Open(consensus.Config{
+		ID: 1, Log: nowhere{}, Transport: nowhere{}, Logger: zap.NewNop(),
+		TickInterval: time.Second, ElectionTicks: 10, HeartbeatTicks: 1,
+		Restored: consensus.Restored{
+			HardState: &raftpb.HardState{Term: new(uint64(5))},
+			ConfState: &raftpb.ConfState{Voters: []uint64{1, leader, follower}},
+		},
+	})
+	require.NoError(t, err)
+
 	steps, err := node.NewStepper()
 	require.NoError(t, err)
 	connected := func(id uint64, since time.Time) membership.ConnectionState {
 		_, err := steps.RunTurn()
 		require.NoError(t, err)
-		return (&Operator{Config: Config{Consensus: node, Peers: peersSince{since: since}}}).Connected(id)
+		return (&Operator{Config: member.Config{Consensus: node, Peers: peersSince{since: since}}}).Connected(id)
 	}
 	require.NoError(t, node.Step(t.Context(), &raftpb.Message{
 		Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(leader)), To: new(uint64(1)), Term: new(uint64(5)),

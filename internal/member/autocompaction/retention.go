@@ -1,24 +1,29 @@
-package member
+// Package autocompaction decides when the leader compacts the store without a client's request.
+package autocompaction
 
 import (
 	"context"
-	"errors"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// AutoCompactor compacts the store by the policies of etcd's automatic compaction, and by size.
-type AutoCompactor struct {
-	Config
-	Role     *Role
-	Proposer *Proposer
-	Quota    *Quota
+// Compactor compacts the store by the policies of etcd's automatic compaction, and by size.
+type Compactor struct {
+	Logger *zap.Logger
+	Live   *live.Current
+	State  *state.State
+	Quota  Quota
+
+	IsLeader     func() bool
+	AreFilesGone func() bool                                     // see diskspace.Monitor
+	Compact      func(ctx context.Context, revision int64) error // see member.Proposer
 
 	// RevisionAged returns a revision that was current at least age ago, also before this member's
 	// start, or 0 if it knows none.
@@ -31,7 +36,7 @@ type AutoCompactor struct {
 
 // Run compacts by --auto-compaction-retention while this member leads, until ctx ends. It returns
 // at once if the flags set no retention.
-func (a *AutoCompactor) Run(ctx context.Context, cfg *config.Config) error {
+func (a *Compactor) Run(ctx context.Context, cfg *config.Config) error {
 	retention, err := cfg.CompactionRetention()
 	if err != nil || retention <= 0 {
 		return err
@@ -56,13 +61,13 @@ func (a *AutoCompactor) Run(ctx context.Context, cfg *config.Config) error {
 		now := time.Now() // the tick may be old after a slow compaction
 		current, _ := a.State.Revisions()
 		// A standby repeats the compactions of its source, and a fenced site keeps its history.
-		revision, due := policy.CompactionDue(now, current, a.Role.IsLeader() && a.State.Site().IsWritable())
-		if !due || a.Disks != nil && a.Disks.AreFilesGone() { // the disk monitor logs that loss
+		revision, due := policy.CompactionDue(now, current, a.IsLeader() && a.State.Site().IsWritable())
+		if !due || a.AreFilesGone() { // the disk monitor logs that loss
 			return
 		}
 
 		a.Logger.Info("starting auto "+mode+" compaction", zap.Int64("revision", revision), kept)
-		if err := a.Proposer.Compact(ctx, revision); err != nil {
+		if err := a.Compact(ctx, revision); err != nil {
 			a.Logger.Warn("failed auto "+mode+" compaction", zap.Int64("revision", revision), kept,
 				zap.Duration("retry-interval", policy.Interval()), zap.Error(err))
 			return
@@ -79,16 +84,6 @@ func (a *AutoCompactor) Run(ctx context.Context, cfg *config.Config) error {
 	}
 	deadline.Every(ctx, policy.Interval(), check)
 	return nil
-}
-
-// Compact compacts the store up to a revision. It returns nil if the store is already compacted
-// that far.
-func (pr *Proposer) Compact(ctx context.Context, revision int64) error {
-	err := pr.Commit(ctx, &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: revision}})
-	if errors.Is(err, mvcc.ErrCompacted) {
-		return nil
-	}
-	return err
 }
 
 // compactionPolicy is a rule for automatic compaction. It must be used by one goroutine.
@@ -137,7 +132,7 @@ type periodicCompaction struct {
 	samples []int64
 
 	began time.Time
-	aged  func(time.Duration) int64 // see AutoCompactor.RevisionAged
+	aged  func(time.Duration) int64 // see Compactor.RevisionAged
 
 	last time.Time // when the last compaction ended; zero before the first one
 	done int64     // the revision of that compaction

@@ -1,4 +1,6 @@
-package member
+// Package forwarding passes the calls of clients on to another member while this one cannot serve
+// them. For that, Forwarder polls the other members, and so knows their faults and round trips.
+package forwarding
 
 import (
 	"cmp"
@@ -13,6 +15,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -36,10 +39,10 @@ const (
 	maxRefusals = 16
 )
 
-// ForwardingSlots returns how many calls with a timeout a member forwards at once, given its limit
+// Slots returns how many calls with a timeout a member forwards at once, given its limit
 // of open files. Calls without a timeout get the same number of slots again. Each call takes a
 // connection. The upper bound protects an executing member that has a lower limit of open files.
-func ForwardingSlots(openFiles int) int { return min(max(openFiles/16, 8), 64) }
+func Slots(openFiles int) int { return min(max(openFiles/16, 8), 64) }
 
 // Progress tells another member whether this one can execute forwarded calls.
 type Progress struct {
@@ -57,14 +60,14 @@ type Progress struct {
 	Standing *Standing `json:"standing,omitempty"`
 }
 
-// ForwarderConfig configures a Forwarder.
-type ForwarderConfig struct {
-	Config
+// Config configures a Forwarder.
+type Config struct {
+	member.Config
 
 	// Stopping is closed when the member begins to stop.
 	Stopping <-chan struct{}
 
-	// Slots is the result of ForwardingSlots.
+	// Slots is the result of Slots.
 	Slots int
 
 	// Certificates returns the state of this member's certificates.
@@ -96,7 +99,7 @@ type ForwarderConfig struct {
 //
 // Its methods may be called from any goroutine.
 type Forwarder struct {
-	cfg ForwarderConfig
+	cfg Config
 
 	// view is the result of the last round of Run. Only Run replaces it.
 	view atomic.Pointer[forwardingView]
@@ -157,8 +160,8 @@ type target struct {
 // hearsLeader reports whether the target has answered in the last round that it hears a leader.
 func (t target) hearsLeader() bool { return t.age == 0 && t.progress.KnowsLeader }
 
-// NewForwarder returns a Forwarder that forwards nothing until Run has found a target.
-func NewForwarder(c ForwarderConfig) *Forwarder {
+// New returns a Forwarder that forwards nothing until Run has found a target.
+func New(c Config) *Forwarder {
 	f, v := &Forwarder{cfg: c}, &forwardingView{}
 	f.timedSlots, f.untimedSlots = make(chan struct{}, c.Slots), make(chan struct{}, c.Slots)
 	f.listSlots = make(chan struct{}, (c.Slots+1)/2)

@@ -1,4 +1,4 @@
-package member
+package operations
 
 import (
 	"context"
@@ -6,12 +6,13 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // SuccessorFinder looks for voters that can take over from this leader while its applier is
 // stalled. Consensus decides whether to transfer leadership, see consensus.Node.ReportCaughtUp.
-type SuccessorFinder struct{ Config }
+type SuccessorFinder struct{ member.Config }
 
 // Run asks the other voters twice in each election timeout while this member leads and its applier
 // is stalled. It returns when ctx ends.

@@ -1,4 +1,4 @@
-package member
+package operations
 
 import (
 	"context"
@@ -60,7 +60,7 @@ func (s *Shrinker) findWorking(ctx context.Context) map[uint64]bool {
 	defer cancel()
 
 	working := map[uint64]bool{s.MemberID: s.Forwarder.FaultsOf(s.MemberID).Allow(membership.KeepsData)}
-	for m := range s.Peers.CaughtUp(ctx, s.Forwarder.cfg.Roster.Partners()) {
+	for m := range s.Peers.CaughtUp(ctx, s.Forwarder.Roster().Partners()) {
 		working[m.ID] = s.Forwarder.FaultsOf(m.ID).Allow(membership.KeepsData)
 	}
 	return working

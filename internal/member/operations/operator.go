@@ -1,9 +1,13 @@
-package member
+// Package operations changes the members of a cluster, and its leader.
+//
+//   - Operator adds, promotes and removes members, transfers leadership, and reclaims disk space.
+//   - Replacer finishes the replacement of a member, and Shrinker a scale-down.
+//   - SuccessorFinder looks for a voter that can take over while the leader's applier is stalled.
+package operations
 
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"time"
 
@@ -11,10 +15,10 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
-	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/forwarding"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -23,15 +27,15 @@ import (
 
 // Operator executes the requests of a cluster's operator.
 type Operator struct {
-	Config
-	Role              *Role
-	Proposer          *Proposer
-	Reader            *Reader
+	member.Config
+	Role              *member.Role
+	Proposer          *member.Proposer
+	Reader            *member.Reader
 	HeartbeatInterval time.Duration
-	Defragmenter      *Defragmenter
+	Defragmenter      *member.Defragmenter
 
 	// Forwarder knows the faults of the other members, and their distances.
-	Forwarder *Forwarder
+	Forwarder *forwarding.Forwarder
 
 	// AskLearnerTerms asks the members on which terms they accept a new learner.
 	AskLearnerTerms func(context.Context) LearnerTerms
@@ -51,7 +55,7 @@ const steadyAfter = 5 * time.Second
 // would then stop all writes.
 func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]membership.Member, error) {
 	if ctx.Err() != nil {
-		return nil, o.Proposer.contextError(ctx, time.Now(), notTakenByRaft)
+		return nil, o.Proposer.ContextError(ctx, time.Now(), member.NotTakenByRaft)
 	}
 
 	var err error
@@ -65,21 +69,7 @@ func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]memb
 		return nil, err
 	}
 
-	changeContext, err := c.EncodeContext()
-	if err != nil {
-		return nil, err
-	}
-	id := o.Proposer.nextRequestID()
-	kind := raftpb.ConfChangeType(c.Kind)
-	data, err := proto.Marshal(&raftpb.ConfChange{Id: &id, Type: &kind, NodeId: &c.ID, Context: changeContext})
-	if err != nil {
-		return nil, err
-	}
-	if len(data) > o.Live.Load().MaxRequestBytes {
-		return nil, request.ErrTooLarge
-	}
-
-	res, err := o.Proposer.proposeEntry(ctx, id, nil, consensus.Proposal{Type: raftpb.EntryConfChange, Data: data})
+	res, err := o.Proposer.ProposeChange(ctx, c)
 	if err != nil {
 		return nil, err
 	}
@@ -92,7 +82,8 @@ func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]memb
 	_, _ = o.readMatches(ctx) // the change has taken effect even if the barrier fails
 
 	o.Logger.Info("applied a configuration change through raft", zap.Stringer("local-member-id", types.ID(o.MemberID)),
-		zap.Stringer("raft-conf-change", kind), zap.Stringer("raft-conf-change-node-id", types.ID(c.ID)))
+		zap.Stringer("raft-conf-change", raftpb.ConfChangeType(c.Kind)),
+		zap.Stringer("raft-conf-change-node-id", types.ID(c.ID)))
 	return res.Response.(state.MembersResponse).Members, nil
 }
 
@@ -114,8 +105,8 @@ func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 		return a.matches, a.err
 	case <-ctx.Done():
 		// A timeout must yield request.ErrTimeout or one of its variants, even without a leader.
-		// takenByRaft selects these errors, although nothing was proposed.
-		return nil, o.Proposer.contextError(ctx, begun, takenByRaft)
+		// member.TakenByRaft selects these errors, although nothing was proposed.
+		return nil, o.Proposer.ContextError(ctx, begun, member.TakenByRaft)
 	}
 }
 
@@ -129,7 +120,7 @@ func (o *Operator) Matches(ctx context.Context) (map[uint64]uint64, error) {
 	case err == nil:
 		return o.readMatches(ctx)
 	case ctx.Err() != nil:
-		return nil, o.Proposer.contextError(ctx, begun, takenByRaft)
+		return nil, o.Proposer.ContextError(ctx, begun, member.TakenByRaft)
 	}
 	return nil, err
 }
@@ -157,7 +148,7 @@ func (o *Operator) PromoteByLeader(
 	ctx, cancel := context.WithTimeout(ctx, o.RequestTimeout)
 	defer cancel()
 
-	ticker := time.NewTicker(LeaderPoll)
+	ticker := time.NewTicker(member.LeaderPoll)
 	defer ticker.Stop()
 
 	askedBefore := false // an earlier attempt went to a leader, which may have executed it
@@ -217,7 +208,7 @@ func (o *Operator) askToPromote(
 		return nil, false, nil
 	}
 
-	ctx, end := o.Role.whileLeading(ctx, changed) // ctx ends when the leader changes
+	ctx, end := o.Role.WhileLeading(ctx, changed) // ctx ends when the leader changes
 	defer end()
 	if members, err = o.Peers.Promote(ctx, leader, id, by); err != nil {
 		o.Logger.Debug("the leader did not promote a member", zap.Stringer("leader", types.ID(leader.ID)),
@@ -241,31 +232,6 @@ func (o *Operator) appliedMembers() *membership.View {
 	v := o.State.AcquireView()
 	defer v.Release()
 	return v.Members
-}
-
-// CheckAllDolmen returns nil if all members run Dolmen. Otherwise the error names the members that
-// run etcd or do not answer. It does not ask read replicas, which only Dolmen can start as.
-func (c *Config) CheckAllDolmen(ctx context.Context, members []membership.Member) error {
-	var errs []error
-	for _, m := range membership.WithoutReplicas(members) {
-		if m.ID != c.MemberID {
-			errs = append(errs, c.checkRunsDolmen(ctx, m))
-		}
-	}
-	return errors.Join(errs...)
-}
-
-// checkRunsDolmen returns nil only if a member reports that it runs Dolmen. The error is
-// protocol.ErrRunsEtcd if it runs etcd.
-func (c *Config) checkRunsDolmen(ctx context.Context, m membership.Member) error {
-	program, err := c.Peers.AskProgram(ctx, m)
-	if err != nil {
-		return fmt.Errorf("member %s does not report whether it runs etcd; start or remove it: %w", m.Label(), err)
-	}
-	if err := program.Check(protocol.RunsSealed); err != nil {
-		return fmt.Errorf("member %s %w", m.Label(), err)
-	}
-	return nil
 }
 
 // errTransfereeGone is returned if the transferee disconnects during the transfer.

@@ -1,4 +1,4 @@
-package member
+package operations
 
 import (
 	"cmp"
@@ -49,7 +49,7 @@ func (o *Operator) transferCandidates(st consensus.Status) []uint64 {
 	ctx, cancel := context.WithTimeout(context.Background(), o.HeartbeatInterval)
 	defer cancel()
 	matches, _ := o.readMatches(ctx) // without them, distances do not count
-	roundTrips := o.Forwarder.roundTrips.shortest(1)
+	roundTrips := o.Forwarder.EarlyRoundTrips()
 
 	var candidates []transferCandidate
 	for _, id := range st.Voters {
@@ -59,31 +59,9 @@ func (o *Operator) transferCandidates(st consensus.Status) []uint64 {
 		}
 		candidates = append(candidates, transferCandidate{
 			id: id, connected: since, roundTrip: roundTrips[id],
-			fitness: o.Forwarder.recheckStart(ctx, id).Fitness(membership.Leads),
+			fitness: o.Forwarder.RecheckStart(ctx, id).Fitness(membership.Leads),
 			keepsUp: matches[id] > 0 && membership.KeepsUp(st.Commit-min(matches[id], st.Commit)),
 		})
 	}
 	return rankCandidates(candidates)
-}
-
-// recheckStart is FaultsOf, but asks a member again if it was starting in the last round of Run. A
-// rolling restart stops the leader as soon as the previous member is ready.
-func (f *Forwarder) recheckStart(ctx context.Context, id uint64) membership.Faults {
-	if faults := f.FaultsOf(id); faults&membership.Starting == 0 {
-		return faults
-	}
-	return f.askFaults(ctx, id)
-}
-
-// askFaults is FaultsOf, but asks another member again. If that fails, its last answer counts.
-func (f *Forwarder) askFaults(ctx context.Context, id uint64) membership.Faults {
-	faults, members := f.FaultsOf(id), f.cfg.Roster.Contacts()
-	at := slices.IndexFunc(members, func(m membership.Member) bool { return m.ID == id })
-	if at < 0 {
-		return faults
-	}
-	if p, err := f.cfg.AskProgress(ctx, members[at]); err == nil {
-		return f.faultsIn(id, p)
-	}
-	return faults
 }

@@ -1,4 +1,4 @@
-package member
+package forwarding
 
 import (
 	"maps"
@@ -69,3 +69,6 @@ func (f *Forwarder) RoundTrips() map[uint64]time.Duration {
 	})
 	return all
 }
+
+// EarlyRoundTrips returns the round trips to all members that have answered at least one poll.
+func (f *Forwarder) EarlyRoundTrips() map[uint64]time.Duration { return f.roundTrips.shortest(1) }

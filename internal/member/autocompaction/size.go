@@ -1,4 +1,4 @@
-package member
+package autocompaction
 
 import (
 	"context"
@@ -7,8 +7,16 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc/retention"
 )
+
+// Quota is the part of member.Quota that compactions by size need.
+type Quota interface {
+	Limit() int64
+	SpaceOf(v *state.View) retention.Space
+	Grown() <-chan struct{}
+}
 
 // sizeRetryPause follows a failed compaction by size, because each try reads the whole key index.
 const sizeRetryPause = 5 * time.Second
@@ -16,7 +24,7 @@ const sizeRetryPause = 5 * time.Second
 // RunBySize keeps the history within the quota while this member leads, until ctx ends. Package
 // retention has the rule. It depends only on the state, so a new or restarted leader continues at
 // once.
-func (a *AutoCompactor) RunBySize(ctx context.Context) error {
+func (a *Compactor) RunBySize(ctx context.Context) error {
 	if a.Quota.Limit() <= 0 {
 		a.Logger.Warn("--auto-compaction-mode=size compacts nothing without a quota; set --quota-backend-bytes")
 	}
@@ -30,7 +38,7 @@ func (a *AutoCompactor) RunBySize(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-ticker.C:
-		case <-a.Quota.grown:
+		case <-a.Quota.Grown():
 		}
 		if !a.mayCompact() {
 			continue
@@ -47,14 +55,14 @@ func (a *AutoCompactor) RunBySize(ctx context.Context) error {
 }
 
 // mayCompact reports whether this member is in charge of compactions by size at present.
-func (a *AutoCompactor) mayCompact() bool {
-	return a.Role.IsLeader() && a.State.Site().IsWritable() && !a.State.Alarms().Corrupt && !a.Disks.AreFilesGone()
+func (a *Compactor) mayCompact() bool {
+	return a.IsLeader() && a.State.Site().IsWritable() && !a.State.Alarms().Corrupt && !a.AreFilesGone()
 }
 
 // compactBySize compacts the oldest history if it no longer fits, and returns the newest
 // measurement. It does not wait for the removal: if writes outrun that by far, the next compaction
 // makes it keep pace (remover.chargeWrites).
-func (a *AutoCompactor) compactBySize(ctx context.Context, last retention.Measurement) (retention.Measurement, error) {
+func (a *Compactor) compactBySize(ctx context.Context, last retention.Measurement) (retention.Measurement, error) {
 	v := a.State.AcquireView()
 	now := retention.Measurement{Space: a.Quota.SpaceOf(v), Added: v.KV.AddedBytes(), IsCompacting: v.KV.IsCompacting()}
 	if !now.IsDueAfter(last) {
@@ -71,7 +79,7 @@ func (a *AutoCompactor) compactBySize(ctx context.Context, last retention.Measur
 	if revision == 0 {
 		return now, nil
 	}
-	if err := a.Proposer.Compact(ctx, revision); err != nil {
+	if err := a.Compact(ctx, revision); err != nil {
 		return last, err
 	}
 	a.Logger.Info("completed auto size compaction", zap.Int64("revision", revision),
@@ -86,7 +94,7 @@ const PrefixCheckInterval = 10 * time.Second
 
 // RunByPrefixes keeps the history of each prefix within its limit while this member leads, until
 // ctx ends.
-func (a *AutoCompactor) RunByPrefixes(ctx context.Context) error {
+func (a *Compactor) RunByPrefixes(ctx context.Context) error {
 	deadline.Every(ctx, PrefixCheckInterval, func(time.Time) {
 		if !a.mayCompact() || a.Live.Load().PrefixLimits == nil {
 			return
@@ -100,7 +108,7 @@ func (a *AutoCompactor) RunByPrefixes(ctx context.Context) error {
 }
 
 // compactByPrefixes compacts the oldest history if it fills a prefix, and is old enough.
-func (a *AutoCompactor) compactByPrefixes(ctx context.Context) error {
+func (a *Compactor) compactByPrefixes(ctx context.Context) error {
 	latest := a.RevisionAged(retention.MinPrefixAge)
 	v := a.State.AcquireView()
 	if _, compacted := a.State.Revisions(); latest <= max(compacted, 0) || v.KV.IsCompacting() {
@@ -113,7 +121,7 @@ func (a *AutoCompactor) compactByPrefixes(ctx context.Context) error {
 		return err
 	}
 
-	if err := a.Proposer.Compact(ctx, revision); err != nil {
+	if err := a.Compact(ctx, revision); err != nil {
 		return err
 	}
 	a.Logger.Info("completed auto size compaction for --prefix-limits", zap.Int64("revision", revision))

@@ -1,4 +1,4 @@
-package member
+package operations
 
 import (
 	"context"
@@ -84,7 +84,7 @@ const promotionCheckTimeout = time.Second
 func (o *Operator) admitVoter(ctx context.Context, id uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, promotionCheckTimeout)
 	defer cancel()
-	if o.Forwarder.askFaults(ctx, id)&membership.OverQuota == 0 {
+	if o.Forwarder.AskFaults(ctx, id)&membership.OverQuota == 0 {
 		return nil
 	}
 	// Tools for etcd repeat their request after this error. `dolmen status` names the cause.

@@ -1,4 +1,4 @@
-package member
+package diskspace
 
 import (
 	"context"
@@ -20,7 +20,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
-// fullDisks is what a DiskMonitor of member 1 sees: its disk, and members 2 and 3. The mutex guards
+// fullDisks is what a Monitor of member 1 sees: its disk, and members 2 and 3. The mutex guards
 // all fields while the monitor runs.
 type fullDisks struct {
 	sync.Mutex
@@ -30,9 +30,9 @@ type fullDisks struct {
 	flushes  int
 	halted   bool
 	handedTo [][]uint64
-	sent     []DiskReport
-	answer   DiskLevel // of all others
-	room     int64     // of all others
+	sent     []Report
+	answer   Level // of all others
+	room     int64 // of all others
 	lines    *observer.ObservedLogs
 }
 
@@ -68,28 +68,28 @@ func (d *fullDisks) requestFlush() {
 	d.flushes++
 }
 
-func newFakeCluster() (*fullDisks, *DiskMonitor) {
+func newFakeCluster() (*fullDisks, *Monitor) {
 	core, lines := observer.New(zapcore.InfoLevel)
 	c := &fullDisks{
 		space:  free(reserve),
 		status: consensus.Status{ID: 1, Lead: 1, Voters: []uint64{1, 2, 3}},
 		lines:  lines,
 	}
-	return c, NewDiskMonitor(DiskMonitorConfig{
+	return c, NewMonitor(Config{
 		Logger: zap.New(core), MemberID: 1, Consensus: c, ElectionTimeout: time.Second,
 		ReadSpace: c.readSpace, RequestFlush: c.requestFlush,
 		Members: func() []membership.Member {
 			return []membership.Member{{ID: 1, Name: "a"}, {ID: 2, Name: "b"}, {ID: 3}}
 		},
 		IsConnected: func(uint64) bool { return true },
-		SendReport: func(_ context.Context, m membership.Member, r DiskReport) (DiskReport, error) {
+		SendReport: func(_ context.Context, m membership.Member, r Report) (Report, error) {
 			if m.ID == 3 { // it is of etcd
-				return DiskReport{}, nil
+				return Report{}, nil
 			}
 			c.Lock()
 			defer c.Unlock()
 			c.sent = append(c.sent, r)
-			return DiskReport{Member: m.ID, Level: c.answer, Room: c.room}, nil
+			return Report{Member: m.ID, Level: c.answer, Room: c.room}, nil
 		},
 	})
 }
@@ -143,7 +143,7 @@ func TestMonitor(t *testing.T) {
 		require.True(t, m.IsFull(1))
 		require.True(t, m.IsLeftBehind())
 		require.ErrorContains(t, m.Check(), "so it takes no writes")
-		require.Equal(t, DiskUsage{Reserve: reserve, Low: true}, m.Usage())
+		require.Equal(t, Usage{Reserve: reserve, Low: true}, m.Usage())
 
 		c.space = free(reserve)
 		wait(2 * time.Second)
@@ -171,15 +171,15 @@ func TestUnknownSpace(t *testing.T) {
 	m.update(time.Now())
 	require.NoError(t, m.CheckAll())
 	require.NoError(t, m.AdmitSnapshot(1<<40, 1))
-	require.Equal(t, DiskUsage{Free: reserve, Reserve: reserve}, m.Usage(), "from the last check")
+	require.Equal(t, Usage{Free: reserve, Reserve: reserve}, m.Usage(), "from the last check")
 }
 
 func TestReceive(t *testing.T) {
 	_, m := newFakeCluster()
-	requireReport(t, DiskAmple, m.Receive(DiskReport{Member: 2, Level: DiskFull}))
+	requireReport(t, DiskAmple, m.Receive(Report{Member: 2, Level: DiskFull}))
 	require.True(t, m.IsFull(2))
-	m.Receive(DiskReport{Member: 7, Level: DiskFull}) // there is no such member
-	m.Receive(DiskReport{Member: 1, Level: DiskFull})
+	m.Receive(Report{Member: 7, Level: DiskFull}) // there is no such member
+	m.Receive(Report{Member: 1, Level: DiskFull})
 	require.False(t, m.IsFull(7))
 	require.False(t, m.IsFull(1))
 	require.EqualError(t, m.CheckAll(), "the disk of member b is full")
@@ -234,10 +234,10 @@ func free(bytes int64) files.Space { return files.Space{Free: bytes, Reserve: re
 
 // TestMeasure: a disk that was full counts as full until the whole reserve is free.
 func TestMeasure(t *testing.T) {
-	l := NewDiskLevels(1)
+	l := NewLevels(1)
 	for _, step := range []struct {
 		free int64
-		want DiskLevel
+		want Level
 	}{
 		{reserve, DiskAmple}, {reserve - 1, DiskLow}, {reserve / 2, DiskLow}, {reserve/2 - 1, DiskFull},
 		{reserve - 1, DiskFull}, {reserve, DiskAmple}, {reserve - 1, DiskLow},
@@ -252,14 +252,14 @@ func TestMeasure(t *testing.T) {
 }
 
 func TestReportsExpire(t *testing.T) {
-	l, now := NewDiskLevels(1), time.Unix(0, 0)
-	l.Record(DiskReport{Member: 2, Level: DiskFull}, now)
-	l.Record(DiskReport{Member: 1, Level: DiskFull}, now) // of this member, which knows better
+	l, now := NewLevels(1), time.Unix(0, 0)
+	l.Record(Report{Member: 2, Level: DiskFull}, now)
+	l.Record(Report{Member: 1, Level: DiskFull}, now) // of this member, which knows better
 	require.Equal(t, DiskFull, l.Of(2, now.Add(reportLifetime-1)))
 	require.Equal(t, DiskAmple, l.Of(2, now.Add(reportLifetime)))
 	require.Equal(t, DiskAmple, l.Of(1, now))
-	l.Record(DiskReport{Member: 2, Level: DiskFull}, now)
-	l.Record(DiskReport{Member: 2, Level: DiskAmple}, now)
+	l.Record(Report{Member: 2, Level: DiskFull}, now)
+	l.Record(Report{Member: 2, Level: DiskAmple}, now)
 	require.Equal(t, DiskAmple, l.Of(2, now))
 }
 
@@ -267,80 +267,80 @@ func TestReportsExpire(t *testing.T) {
 func TestDecide(t *testing.T) {
 	const away = -1 // a member that is not connected
 	for name, tc := range map[string]struct {
-		disks []DiskLevel // of the voters, this member first
-		want  DiskDecision
+		disks []Level // of the voters, this member first
+		want  Decision
 	}{
-		"there is room": {[]DiskLevel{DiskAmple, DiskAmple, DiskAmple}, DiskDecision{MayLead: true}},
+		"there is room": {[]Level{DiskAmple, DiskAmple, DiskAmple}, Decision{MayLead: true}},
 		"this disk fills up": {
-			[]DiskLevel{DiskLow, DiskAmple, DiskAmple},
-			DiskDecision{MayLead: true, Successors: []uint64{2, 3}},
+			[]Level{DiskLow, DiskAmple, DiskAmple},
+			Decision{MayLead: true, Successors: []uint64{2, 3}},
 		},
 		"another one does too": {
-			[]DiskLevel{DiskLow, DiskLow, DiskAmple},
-			DiskDecision{RefuseData: true, MayLead: true, Successors: []uint64{3}},
+			[]Level{DiskLow, DiskLow, DiskAmple},
+			Decision{RefuseData: true, MayLead: true, Successors: []uint64{3}},
 		},
 		"two others do": {
-			[]DiskLevel{DiskAmple, DiskLow, DiskLow},
-			DiskDecision{RefuseData: true, MayLead: true},
+			[]Level{DiskAmple, DiskLow, DiskLow},
+			Decision{RefuseData: true, MayLead: true},
 		},
 		"two of five": {
-			[]DiskLevel{DiskLow, DiskLow, DiskAmple, DiskAmple, DiskAmple},
-			DiskDecision{MayLead: true, Successors: []uint64{3, 4, 5}},
+			[]Level{DiskLow, DiskLow, DiskAmple, DiskAmple, DiskAmple},
+			Decision{MayLead: true, Successors: []uint64{3, 4, 5}},
 		},
 		"one is away": {
-			[]DiskLevel{DiskLow, away, DiskAmple},
-			DiskDecision{MayLead: true, Successors: []uint64{3}},
+			[]Level{DiskLow, away, DiskAmple},
+			Decision{MayLead: true, Successors: []uint64{3}},
 		},
 		"this disk is full": {
-			[]DiskLevel{DiskFull, DiskAmple, DiskAmple},
-			DiskDecision{Halt: true, Successors: []uint64{2, 3}},
+			[]Level{DiskFull, DiskAmple, DiskAmple},
+			Decision{Halt: true, Successors: []uint64{2, 3}},
 		},
 		"others fill up": {
-			[]DiskLevel{DiskFull, DiskLow, DiskLow},
-			DiskDecision{RefuseData: true, Halt: true, Successors: []uint64{2, 3}},
+			[]Level{DiskFull, DiskLow, DiskLow},
+			Decision{RefuseData: true, Halt: true, Successors: []uint64{2, 3}},
 		},
 		"another one is full, too": {
-			[]DiskLevel{DiskFull, DiskFull, DiskAmple},
-			DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true, FullMembers: []uint64{2}},
+			[]Level{DiskFull, DiskFull, DiskAmple},
+			Decision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true, FullMembers: []uint64{2}},
 		},
 		"and one is away": {
-			[]DiskLevel{DiskFull, away, DiskAmple},
-			DiskDecision{RefuseData: true, RefuseAll: true, AwaitMembers: true, Halt: true, MayLead: true},
+			[]Level{DiskFull, away, DiskAmple},
+			Decision{RefuseData: true, RefuseAll: true, AwaitMembers: true, Halt: true, MayLead: true},
 		},
 		"another one is full": {
-			[]DiskLevel{DiskAmple, DiskFull, DiskAmple},
-			DiskDecision{MayLead: true, FullMembers: []uint64{2}},
+			[]Level{DiskAmple, DiskFull, DiskAmple},
+			Decision{MayLead: true, FullMembers: []uint64{2}},
 		},
 		"one is full, one away": {
-			[]DiskLevel{DiskAmple, DiskFull, away},
-			DiskDecision{
+			[]Level{DiskAmple, DiskFull, away},
+			Decision{
 				RefuseData: true, RefuseAll: true, AwaitMembers: true, MayLead: true, FullMembers: []uint64{2},
 			},
 		},
 		"two are full, one away": {
-			[]DiskLevel{DiskFull, DiskFull, away},
-			DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true, FullMembers: []uint64{2}},
+			[]Level{DiskFull, DiskFull, away},
+			Decision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true, FullMembers: []uint64{2}},
 		},
 		"two members": {
-			[]DiskLevel{DiskLow, DiskAmple},
-			DiskDecision{RefuseData: true, MayLead: true, Successors: []uint64{2}},
+			[]Level{DiskLow, DiskAmple},
+			Decision{RefuseData: true, MayLead: true, Successors: []uint64{2}},
 		},
 		"two members, one full": {
-			[]DiskLevel{DiskFull, DiskAmple},
-			DiskDecision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true},
+			[]Level{DiskFull, DiskAmple},
+			Decision{RefuseData: true, RefuseAll: true, Halt: true, MayLead: true},
 		},
-		"the only member":            {[]DiskLevel{DiskLow}, DiskDecision{RefuseData: true, MayLead: true}},
-		"the only member, full":      {[]DiskLevel{DiskFull}, DiskDecision{RefuseData: true, MayLead: true}},
-		"the only member, with room": {[]DiskLevel{DiskAmple}, DiskDecision{MayLead: true}},
+		"the only member":            {[]Level{DiskLow}, Decision{RefuseData: true, MayLead: true}},
+		"the only member, full":      {[]Level{DiskFull}, Decision{RefuseData: true, MayLead: true}},
+		"the only member, with room": {[]Level{DiskAmple}, Decision{MayLead: true}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			l, now := NewDiskLevels(1), time.Unix(0, 0)
+			l, now := NewLevels(1), time.Unix(0, 0)
 			l.measured = tc.disks[0]
 			var voters []uint64
 			for i, level := range tc.disks {
 				voters = append(voters, uint64(i+1))
 				if i > 0 && level > DiskAmple {
-					l.Record(DiskReport{Member: uint64(i + 1), Level: level}, now)
+					l.Record(Report{Member: uint64(i + 1), Level: level}, now)
 				}
 			}
 			if len(voters) == 1 {
@@ -353,14 +353,14 @@ func TestDecide(t *testing.T) {
 
 // TestDecideOfALearner: there is one voter, and it is another member.
 func TestDecideOfALearner(t *testing.T) {
-	l := NewDiskLevels(9)
+	l := NewLevels(9)
 	l.measured = DiskFull
 	connected := func(uint64) bool { return true }
-	require.Equal(t, DiskDecision{Halt: true, Successors: []uint64{1}},
+	require.Equal(t, Decision{Halt: true, Successors: []uint64{1}},
 		l.Decide([]uint64{1}, connected, time.Unix(0, 0)))
 }
 
-func requireReport(t *testing.T, level DiskLevel, r DiskReport) {
+func requireReport(t *testing.T, level Level, r Report) {
 	t.Helper()
 	require.Equal(t, uint64(1), r.Member)
 	require.Equal(t, level, r.Level)
