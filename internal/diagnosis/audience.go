@@ -53,15 +53,15 @@ func (r *Report) AdaptToMember(isUntrusted func(*Member) bool) {
 }
 
 // findRole returns the role of a voter as another member knows it, "" if none knows a leader.
-func findRole(c *Cluster, m *Member) string {
+func findRole(c *Cluster, m *Member) Role {
 	for _, other := range c.Members {
 		if other.IsForeign || other.Page == nil || other.Page.Leader == "" || m.Listed == nil {
 			continue
 		}
 		if other.Page.Leader == types.ID(m.Listed.GetID()).String() {
-			return "leader"
+			return LeaderRole
 		}
-		return "follower"
+		return FollowerRole
 	}
 	return ""
 }

@@ -117,7 +117,7 @@ func ChooseContact(members []*Member) *Member {
 	return slices.MaxFunc(answering, func(a, b *Member) int {
 		return cmp.Or(compareBool(a.Serves, b.Serves),
 			cmp.Compare(protocol.EncryptionOf(a.Address), protocol.EncryptionOf(b.Address)),
-			compareSoundness(a, b), compareBool(a.Role == "leader", b.Role == "leader"),
+			compareSoundness(a, b), compareBool(a.Role == LeaderRole, b.Role == LeaderRole),
 			compareBool(!a.IsReplica(), !b.IsReplica()))
 	})
 }

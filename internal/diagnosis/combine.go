@@ -340,13 +340,13 @@ func (m *Member) setRole() {
 	isLearner := m.Metrics.Value("etcd_server_is_learner") > 0 || m.Listed.GetIsLearner()
 	switch {
 	case m.Metrics.Value("etcd_server_is_leader") > 0:
-		m.Role = "leader"
+		m.Role = LeaderRole
 	case isLearner && protocol.HasReplicaMark(m.ID):
 		m.Role = ReplicaRole
 	case isLearner:
-		m.Role = "learner"
+		m.Role = LearnerRole
 	case m.Metrics != nil:
-		m.Role = "follower"
+		m.Role = FollowerRole
 	}
 }
 

@@ -50,7 +50,7 @@ func (c *Cluster) hasCorruptVoter() bool {
 // voter may wait in vain. After a restart, that voter hangs at a URL that is only for gRPC.
 func (c *Cluster) mayWithholdSnapshot(m *Member) bool {
 	waits := func(v *Member) bool { return v != m && (v.ReadError != "" || v.Hangs) }
-	return m.Role == "leader" && m.hasOtherData() && slices.ContainsFunc(c.Voters(), waits)
+	return m.Role == LeaderRole && m.hasOtherData() && slices.ContainsFunc(c.Voters(), waits)
 }
 
 // needsVoteOf reports whether m is a voter without which too few voters run.
@@ -111,7 +111,7 @@ func (m *Member) isNearQuota(bytes Number) bool {
 
 // isOverQuota reports whether the member is a learner that has more data than its quota.
 func (m *Member) isOverQuota() bool {
-	return m.Role == "learner" && m.Page != nil && m.Page.Faults&membership.OverQuota != 0
+	return m.Role == LearnerRole && m.Page != nil && m.Page.Faults&membership.OverQuota != 0
 }
 
 // gainsBySize reports whether history is most of the filling store of m, and compaction by size

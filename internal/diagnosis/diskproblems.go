@@ -32,7 +32,7 @@ func lostFileProblems() []Problem {
 					"save a snapshot from it now"
 			case m.IsReplica():
 				t.Advice = "The voters have all data. Stop it, and " + rejoin
-			case m.Role == "learner":
+			case m.Role == LearnerRole:
 				t.Advice, t.Command = "It has no vote. Remove it, and add it again with an empty directory", removeIt
 			default:
 				t.Advice, t.Command = c.adviseReplacement(m, "The other members have all data. If the files were only "+

@@ -23,7 +23,7 @@ func (c *Cluster) describeDistances() {
 	}
 
 	for _, leader := range answering {
-		if leader.Role == "leader" {
+		if leader.Role == LeaderRole {
 			for _, m := range answering {
 				m.readTrip = m.roundTripTo(leader)
 			}

@@ -101,7 +101,7 @@ func (a *Answer) Site() *protocol.SitePage {
 type Member struct {
 	Name string `json:"name"`
 	Answer
-	Role            string   `json:"role"` // leader, follower, learner or read replica; empty if unknown
+	Role            Role     `json:"role"`
 	Lag             Number   `json:"lag_entries"`
 	DiskFree        Number   `json:"disk_free_bytes"`
 	Memory          Number   `json:"memory_bytes"`
@@ -177,8 +177,17 @@ type Probes struct {
 	PeersAcceptClient bool
 }
 
-// ReplicaRole is the Role of a read replica.
-const ReplicaRole = "read replica"
+// Role is a membership.Role as a report shows it, with the leader apart from the other voters. It
+// is empty if it is unknown.
+type Role string
+
+// The roles in a report.
+const (
+	LeaderRole   Role = "leader"
+	FollowerRole Role = "follower"
+	LearnerRole  Role = "learner"
+	ReplicaRole  Role = "read replica"
+)
 
 // Label returns the name of the member, or else its ID or its address.
 // If members share a name, it returns the ID.
@@ -205,7 +214,7 @@ func NameMembers(members []*Member) string {
 func (m *Member) IsReplica() bool { return m.Role == ReplicaRole }
 
 // LacksVote reports whether the member is known to be a learner or a read replica.
-func (m *Member) LacksVote() bool { return m.Role == "learner" || m.IsReplica() }
+func (m *Member) LacksVote() bool { return m.Role == LearnerRole || m.IsReplica() }
 
 // AreReplicas reports whether all of some members are read replicas.
 func AreReplicas(members []*Member) bool {

@@ -53,7 +53,7 @@ func upgradeProblems() []Problem {
 		Key: "learner", Severity: Note, Page: "members.md#add-a-member",
 		Sentence: "{member} is a learner, and has no vote",
 		found: func(c *Cluster, m *Member) bool {
-			return m.Role == "learner" && m.keepsUp() && !m.isOverQuota() && !c.isReplacing()
+			return m.Role == LearnerRole && m.keepsUp() && !m.isOverQuota() && !c.isReplacing()
 		},
 		explain: func(_ *Cluster, m *Member) Text {
 			const promote = "{ctl} member promote {id}"
@@ -162,7 +162,7 @@ func distanceProblems() []Problem {
 	return []Problem{{
 		Key: "far-leader", Severity: Note, Page: "slow-requests.md#a-distant-leader",
 		Sentence: "the leader, {member}, is far from a majority",
-		found:    func(c *Cluster, m *Member) bool { return m.Role == "leader" && c.findNearerVoter(m) != nil },
+		found:    func(c *Cluster, m *Member) bool { return m.Role == LeaderRole && c.findNearerVoter(m) != nil },
 		explain: func(c *Cluster, leader *Member) Text {
 			nearer := c.findNearerVoter(leader)
 			return Text{

@@ -26,7 +26,7 @@ func (c *Cluster) Prefixes() *protocol.PrefixPage {
 	best := slices.MaxFunc(reporters, func(a, b *Member) int {
 		pa, pb := a.Page.Prefixes, b.Page.Prefixes
 		return cmp.Or(compareBool(!pa.Counting, !pb.Counting), compareBool(a.Serves, b.Serves),
-			compareBool(len(pa.Rules) > 0, len(pb.Rules) > 0), compareBool(a.Role == "leader", b.Role == "leader"))
+			compareBool(len(pa.Rules) > 0, len(pb.Rules) > 0), compareBool(a.Role == LeaderRole, b.Role == LeaderRole))
 	})
 	page := *best.Page.Prefixes
 	page.Prefixes = slices.Clone(page.Prefixes)

@@ -224,7 +224,7 @@ func chooseGRPCAddress(cluster *Cluster, contact *Member) string {
 // noun returns what a sentence calls the member.
 func (m *Member) noun() string {
 	if m.IsReplica() {
-		return ReplicaRole
+		return string(ReplicaRole)
 	}
 	return "member"
 }

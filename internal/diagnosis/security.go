@@ -180,7 +180,7 @@ func accessChecks() []SecurityCheck {
 				// that authentication was turned off, or that members were added, which then go
 				// unchecked. So its answer cannot close the check. A learner never serves reads, so
 				// for a learner this is no sign of being cut off.
-				if f.Authentication && !m.Serves && m.Role != "learner" {
+				if f.Authentication && !m.Serves && m.Role != LearnerRole {
 					return protocol.Unknown
 				}
 				return openIf(!f.Authentication)

@@ -37,7 +37,7 @@ func mergeSites(members []*Member) *protocol.SitePage {
 	// no reads may have been deposed.
 	merged := *slices.MaxFunc(members, func(a, b *Member) int {
 		return cmp.Or(compareBool(a.Serves, b.Serves), compareBool(!a.Site().IsRedacted, !b.Site().IsRedacted),
-			compareBool(a.Role == "leader", b.Role == "leader"), cmp.Compare(b.Lag, a.Lag))
+			compareBool(a.Role == LeaderRole, b.Role == LeaderRole), cmp.Compare(b.Lag, a.Lag))
 	}).Site()
 
 	// Each member has its own contact with the other site, and the newest one counts.

@@ -141,14 +141,15 @@ func nameFirst(members []*Member) string {
 // shorten returns a copy of t with few limits. If many learners among some members may stop, the
 // copy counts them and does not name them.
 func (t *Tolerance) shorten(members []*Member) *Tolerance {
-	roleOf := map[string]string{}
+	roleOf := map[string]Role{}
 	for _, m := range members {
 		roleOf[m.Label()] = m.Role
 	}
 
 	short := *t
 	short.Limits = shortenList(t.Limits)
-	for role, count := range map[string]*int{"learner": &short.StoppableLearners, ReplicaRole: &short.StoppableReplicas} {
+	counts := map[Role]*int{LearnerRole: &short.StoppableLearners, ReplicaRole: &short.StoppableReplicas}
+	for role, count := range counts {
 		others := slices.DeleteFunc(slices.Clone(short.MayStop), func(name string) bool { return roleOf[name] == role })
 		if n := len(short.MayStop) - len(others); n > fewLearners {
 			short.MayStop, *count = others, n

@@ -106,7 +106,7 @@ func (c *Cluster) judgeVoters() (v membership.Voters, limits []string, isCertain
 			continue
 		}
 		sound, v.Sound = append(sound, m), append(v.Sound, m.ID)
-		if m.Role == "leader" {
+		if m.Role == LeaderRole {
 			v.Leader = m.ID
 		}
 	}
@@ -134,7 +134,7 @@ func (c *Cluster) judgeVoters() (v membership.Voters, limits []string, isCertain
 // a status page can count a connection that has ended, so two of them prove nothing, unless one is
 // the leader, which has confirmed the other's read.
 func isLinked(a, b *Member) bool {
-	isProved := a.Page != nil || b.Page != nil || a.Role == "leader" || b.Role == "leader"
+	isProved := a.Page != nil || b.Page != nil || a.Role == LeaderRole || b.Role == LeaderRole
 	return isProved && a.connectionsTo(b) > 0 && b.connectionsTo(a) > 0
 }
 

@@ -243,9 +243,9 @@ func (r *reader) describeDown(c *diagnosis.Cluster, down []Problem) string {
 // describeMember returns the card of a member. problems has no notes.
 func (r *reader) describeMember(m *diagnosis.Member, problems []Problem, isUnchecked bool) memberCard {
 	card := memberCard{Level: levelGood, Name: cmp.Or(m.Name, m.ID, "?"), Address: m.Address, Build: m.Build}
-	card.State = map[string]string{
-		"leader": r.say("leader"), "follower": r.say("follower"), "learner": r.say("learner"),
-		diagnosis.ReplicaRole: r.say("read replica"),
+	card.State = map[diagnosis.Role]string{
+		diagnosis.LeaderRole: r.say("leader"), diagnosis.FollowerRole: r.say("follower"),
+		diagnosis.LearnerRole: r.say("learner"), diagnosis.ReplicaRole: r.say("read replica"),
 	}[m.Role]
 
 	switch {
