@@ -95,6 +95,10 @@ func put(size int, options ...clientv3.OpOption) action {
 	return func(s *subject) error { return errorOf(s.client.Put(s.ctx, s.nextKey(), value, options...)) }
 }
 
+func replaceLargeValue(s *subject) error {
+	return errorOf(s.client.Put(s.ctx, "/large", string(newValue(1_000_000)), clientv3.WithPrevKV()))
+}
+
 func putAndDelete(s *subject) error {
 	key := s.newKey()
 	return errors.Join(errorOf(s.client.Put(s.ctx, key, "value")), errorOf(s.client.Delete(s.ctx, key)))

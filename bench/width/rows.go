@@ -87,6 +87,11 @@ func tables() []table {
 		{setup: []action{fillValues(500, 100), compact}, rows: []row{
 			{name: "compaction of one revision", before: []action{put(500), (*subject).settle}, call: compact, settles: true},
 			{name: "defragment", call: defragment},
+			{name: "HashKV after a put", before: []action{put(500)}, call: hashKV},
+		}},
+		{setup: []action{fillLease}, rows: []row{{name: "lease: time to live, with all keys", call: listLeasedKeys}}},
+		{setup: []action{few}, rows: []row{
+			{name: "put of 1 MB with the previous value", call: replaceLargeValue},
 		}},
 		{setup: []action{few}, rows: []row{
 			{name: "busy lists of small values", callers: 4, call: repeat(5, list(clientv3.WithLimit(1000)))},
@@ -139,6 +144,7 @@ func leaseRows() []row {
 	return []row{
 		{name: "lease: grant, put and revoke", callers: many, call: useLease},
 		{name: "lease: 100 renewals", callers: many, call: renewLease},
+		{name: "lease: 100 single renewals", callers: many, call: renewLeaseOnce},
 		{name: "lease: list", call: listLeases},
 		{name: "lock and unlock by the client", callers: 4, call: lock},
 		{name: "lock and unlock by the service", callers: 4, call: lockByService},
@@ -172,11 +178,13 @@ func maintenanceRows() []row {
 func jsonRows() []row {
 	one, all := jsonKey(keyOf(1)), jsonKey(prefix)+`,"range_end":`+jsonBytes(clientv3.GetPrefixRangeEnd(prefix))
 	change := jsonKey("/json") + `,"value":` + jsonBytes("value")
+	large := jsonKey("/json") + `,"value":` + jsonBytes(string(newValue(100_000)))
 	return []row{
 		{name: "JSON: get", callers: many, call: fetch("/v3/kv/range", "{"+one+"}")},
 		{name: "JSON: range of up to 10,000 keys", call: fetch("/v3/kv/range", `{"limit":10000,`+all+"}")},
 		{name: "JSON: watch that catches up", call: catchUpByJSON(all)},
 		{name: "JSON: put", callers: many, call: fetch("/v3/kv/put", "{"+change+"}")},
+		{name: "JSON: put of 100 KB", call: fetch("/v3/kv/put", "{"+large+"}")},
 		{name: "JSON: transaction", callers: many,
 			call: fetch("/v3/kv/txn", `{"success":[{"request_put":{`+change+`}},{"request_range":{`+one+`}}]}`)},
 	}

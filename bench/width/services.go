@@ -40,6 +40,30 @@ func renewLease(s *subject) error {
 	})
 }
 
+// renewLeaseOnce renews a lease 100 times, each time through a new stream.
+func renewLeaseOnce(s *subject) error {
+	return s.withLease(func(id clientv3.LeaseID) error {
+		return repeat(100, func(s *subject) error { return errorOf(s.client.KeepAliveOnce(s.ctx, id)) })(s)
+	})
+}
+
+// largeLease is the lease of fillLease.
+const largeLease = 1
+
+// fillLease writes all keys with one lease.
+func fillLease(s *subject) error {
+	leases := pb.NewLeaseClient(s.client.ActiveConnection())
+	if _, err := leases.LeaseGrant(s.ctx, &pb.LeaseGrantRequest{ID: largeLease, TTL: 3600}); err != nil {
+		return err
+	}
+	get := func(i int) (key, value []byte) { return []byte(keyOf(i)), newValue(100) }
+	return s.fill(s.keys, 100, get, clientv3.WithLease(largeLease))
+}
+
+func listLeasedKeys(s *subject) error {
+	return errorOf(s.client.TimeToLive(s.ctx, largeLease, clientv3.WithAttachedKeys()))
+}
+
 func listLeases(s *subject) error { return errorOf(s.client.Leases(s.ctx)) }
 
 // withSession runs a call in a session of etcd's package concurrency.

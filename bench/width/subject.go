@@ -162,7 +162,7 @@ func newValue(size int) []byte {
 }
 
 // fill writes keys in random order, perTxn of them in each request.
-func (s *subject) fill(keys, perTxn int, get func(i int) (key, value []byte)) error {
+func (s *subject) fill(keys, perTxn int, get func(i int) (key, value []byte), options ...clientv3.OpOption) error {
 	order := rand.New(rand.NewPCG(1, 2)).Perm(keys)
 	var next atomic.Int64
 	const writers = 128
@@ -175,7 +175,7 @@ func (s *subject) fill(keys, perTxn int, get func(i int) (key, value []byte)) er
 			var puts []clientv3.Op
 			for _, i := range order[end-perTxn : min(end, keys)] {
 				key, value := get(i)
-				puts = append(puts, clientv3.OpPut(string(key), string(value)))
+				puts = append(puts, clientv3.OpPut(string(key), string(value), options...))
 			}
 			if perTxn > 1 {
 				puts[0] = clientv3.OpTxn(nil, append([]clientv3.Op(nil), puts...), nil)

@@ -286,7 +286,8 @@ func (l *ledger) checkLeases(m *Member, current int64) {
 			delete(l.leases, id)
 		default:
 			slices.Sort(attached[id])
-			if keys := m.storage.state.Leases().AttachedKeys(id); !slices.Equal(keys, attached[id]) {
+			keys := slices.Sorted(slices.Values(m.storage.state.Leases().AttachedKeys(id)))
+			if !slices.Equal(keys, attached[id]) {
 				l.complain("lease %x has the keys %v, the history says %v", id, keys, attached[id])
 			}
 		}

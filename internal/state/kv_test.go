@@ -43,7 +43,7 @@ func TestKeysOfAMissingLease(t *testing.T) {
 				s = open(t, eng)
 			}
 			if i == 7 {
-				require.Equal(t, []string{"ignored", "kept", "more"}, s.Leases().AttachedKeys(7),
+				require.ElementsMatch(t, []string{"ignored", "kept", "more"}, s.Leases().AttachedKeys(7),
 					"restarted before %d", restart)
 			}
 			turn := mustApply(t, s, line)

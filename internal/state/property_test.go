@@ -6,18 +6,18 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/encoding/prototext"
 
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/watch"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
 func parseRequest(t testing.TB, text string) *pb.InternalRaftRequest {
@@ -164,7 +164,8 @@ func dumpView(t *testing.T, s *State) string {
 		formatApplied(v.Applied))
 	for id := range int64(3) {
 		l, ok := s.Leases().Get(id)
-		text += fmt.Sprintf("held %d %v %+v %v\n", id, ok, l, s.Leases().AttachedKeys(id))
+		text += fmt.Sprintf("held %d %v %+v %v\n", id, ok, l,
+			slices.Sorted(slices.Values(s.Leases().AttachedKeys(id))))
 	}
 	return text
 }

@@ -2,12 +2,14 @@ package state
 
 import (
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
 
 	"github.com/cockroachdb/datadriven"
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/proto"
@@ -20,8 +22,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/watch"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
 var testConfig = Config{MinTTL: 2, MaxLearners: 1}
@@ -108,7 +108,7 @@ func (s *scenario) table(d *datadriven.TestData) string {
 	case "leases":
 		for _, c := range open(s.t, s.eng).LoadedLeases() {
 			fmt.Fprintf(&b, "%d ttl %d remaining %d keys %v\n", c.Lease.ID, c.Lease.TTL, c.Lease.RemainingTTL,
-				s.state.Leases().AttachedKeys(c.Lease.ID))
+				slices.Sorted(slices.Values(s.state.Leases().AttachedKeys(c.Lease.ID))))
 		}
 	case "members":
 		b.WriteString(formatMembers(v.Members.Members()))

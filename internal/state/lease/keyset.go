@@ -84,12 +84,10 @@ func (s *keySet) all() iter.Seq[string] {
 	return slices.Values(s.few)
 }
 
-// sortedKeys returns the keys in ascending order, and nil for a nil set.
-func (s *keySet) sortedKeys() []string {
+// list returns the keys in any order, and nil for a nil set.
+func (s *keySet) list() []string {
 	if s == nil {
 		return nil
 	}
-	keys := slices.AppendSeq(make([]string, 0, s.count()), s.all())
-	slices.Sort(keys)
-	return keys
+	return slices.AppendSeq(make([]string, 0, s.count()), s.all())
 }

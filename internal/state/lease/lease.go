@@ -238,7 +238,8 @@ func (t *Table) Revoke(b *engine.Batch, id int64) ([]string, error) {
 		return nil, ErrNotFound
 	}
 
-	keys := t.mu.keys[id].sortedKeys()
+	keys := t.mu.keys[id].list()
+	slices.Sort(keys)
 	delete(t.mu.leases, id)
 	delete(t.mu.keys, id)
 	t.bytes -= int64(e.size)
@@ -321,11 +322,11 @@ func (t *Table) Exists(id int64) bool {
 	return ok
 }
 
-// AttachedKeys returns the keys attached to a lease in ascending order, none for an unknown lease.
+// AttachedKeys returns the keys attached to a lease in any order, none for an unknown lease.
 func (t *Table) AttachedKeys(id int64) []string {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	return t.mu.keys[id].sortedKeys()
+	return t.mu.keys[id].list()
 }
 
 // CountKeys returns the number of keys attached to a lease.

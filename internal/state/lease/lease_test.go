@@ -104,7 +104,8 @@ func (s *scenario) runTable(d *datadriven.TestData) string {
 		}
 	case "get":
 		l, ok := s.table.Get(id)
-		return fmt.Sprintf("%v ttl %d remaining %d keys %q\n", ok, l.TTL, l.RemainingTTL, s.table.AttachedKeys(id))
+		return fmt.Sprintf("%v ttl %d remaining %d keys %q\n", ok, l.TTL, l.RemainingTTL,
+			slices.Sorted(slices.Values(s.table.AttachedKeys(id))))
 	}
 	if err != nil {
 		return err.Error() + "\n"
@@ -210,7 +211,7 @@ func TestManyKeys(t *testing.T) {
 				}
 			}
 		}
-		keys := table.AttachedKeys(1)
+		keys := slices.Sorted(slices.Values(table.AttachedKeys(1)))
 		if len(keys) != n || keys[0] != "k000" || keys[n-1] != fmt.Sprintf("k%03d", n-1) {
 			t.Fatalf("round %d: got %q", round, keys)
 		}

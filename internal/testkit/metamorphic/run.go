@@ -10,8 +10,10 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/engine"
@@ -19,8 +21,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/watch"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
 // line is one line of a run's history. op is the number of the operation in the script, or the
@@ -295,7 +295,8 @@ func (r *run) runOp(o Op) error {
 		r.recordf("hash at %d: %+v %v", at, h, err)
 	case opLease:
 		l, ok := r.state.Leases().Get(int64(o.lease))
-		r.recordf("lease %+v %v on %q", l, ok, r.state.Leases().AttachedKeys(int64(o.lease)))
+		r.recordf("lease %+v %v on %q", l, ok,
+			slices.Sorted(slices.Values(r.state.Leases().AttachedKeys(int64(o.lease)))))
 	}
 	return nil
 }
