@@ -165,14 +165,14 @@ func accessChecks() []SecurityCheck {
 	}
 
 	emptyLogin := strict("empty-passwords", "a login with an empty password can succeed")
-	emptyLogin.Page, emptyLogin.Advice = "security.md#certificates-as-users", "Run the present Dolmen"
+	emptyLogin.Page, emptyLogin.Advice = "users.md#certificates-as-users", "Run the present Dolmen"
 	emptyLogin.told = func(_ *Cluster, _ *Member, s protocol.Settings, f *protocol.SecurityFacts) protocol.Exposure {
 		return openIf(s["strict-security"] == "" && !f.RefusesEmptyPasswords)
 	}
 
 	return []SecurityCheck{
 		{
-			Key: "authentication", Page: "security.md#users-and-roles",
+			Key: "authentication", Page: "security.md#authentication",
 			Sentence: "requests need no user, so each client can read and change everything",
 			Advice:   "Add the user root with the role root, and run dolmen ctl auth enable",
 			told: func(_ *Cluster, m *Member, _ protocol.Settings, f *protocol.SecurityFacts) protocol.Exposure {

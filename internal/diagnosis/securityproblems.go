@@ -97,7 +97,7 @@ func clientCertificateProblems() []Problem {
 		Sentence: "a client has connected to {member} with a certificate that expires in less than 30 days",
 		Advice:   renew,
 	}, {
-		Key: "client-revoked", Severity: Note, Page: "security.md#revoke-a-clients-certificates", OfCluster: true,
+		Key: "client-revoked", Severity: Note, Page: "revoke.md", OfCluster: true,
 		Sentence: "a client has presented a revoked certificate in the last ten minutes",
 		Advice: "If the client should have access, give it a new certificate from dolmen certs client, or " +
 			"accept its present one again with dolmen certs unrevoke",
