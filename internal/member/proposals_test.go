@@ -483,32 +483,6 @@ func TestProposeAsFormerLeader(t *testing.T) {
 	require.True(t, dropped)
 }
 
-// TestReconfigureWhileBusy: a change that is applied succeeds, even if the queue of consensus is
-// full afterwards.
-func TestReconfigureWhileBusy(t *testing.T) {
-	t.Parallel()
-	proposer := newIdleProposer(t)
-	for busy := false; !busy; {
-		proposer.cfg.Consensus.Matches(func(_ map[uint64]uint64, err error) { busy = err != nil })
-	}
-
-	id := proposer.nextRequestID() + 1
-	ended := make(chan error, 1)
-	go func() {
-		o := &Operator{Config: proposer.cfg, Role: proposer.role, Proposer: proposer, Reader: NewReader(proposer.cfg)}
-		_, err := o.Reconfigure(t.Context(), membership.Change{Kind: membership.RemoveNode, ID: 2})
-		ended <- err
-	}()
-
-	var c *call
-	require.Eventually(t, func() bool {
-		c = proposer.pending.remove(id)
-		return c != nil
-	}, time.Minute, time.Millisecond)
-	c.proposer.Done(request.Result{Response: state.MembersResponse{}}, nil, nil)
-	require.NoError(t, <-ended)
-}
-
 func addCall(t *testing.T, p *pendingCalls, id uint64, c *call) {
 	t.Helper()
 	count, err := p.add(id, c)

@@ -277,6 +277,6 @@ func (q *Quota) alarmRequest(action pb.AlarmRequest_AlarmAction) *pb.InternalRaf
 	}}
 }
 
-// Grown returns a channel that receives when writes have used so much of the quota that a compaction
-// by size may be due.
+// Grown returns a channel that receives when writes have used so much of the quota that a
+// compaction by size may be due.
 func (q *Quota) Grown() <-chan struct{} { return q.grown }

@@ -28,18 +28,24 @@ func (nowhere) Append(*raftpb.HardState, []*raftpb.Entry) error { return nil }
 
 func (nowhere) Send([]*raftpb.Message) {}
 
-func TestConnected(t *testing.T) {
-	const leader, follower = 2, 3
+// newNode returns node 1 of three voters. It does not run.
+func newNode(t *testing.T) *consensus.Node {
+	t.Helper()
 	node, err := consensus.Open(consensus.Config{
 		ID: 1, Log: nowhere{}, Transport: nowhere{}, Logger: zap.NewNop(),
 		TickInterval: time.Second, ElectionTicks: 10, HeartbeatTicks: 1,
 		Restored: consensus.Restored{
 			HardState: &raftpb.HardState{Term: new(uint64(5))},
-			ConfState: &raftpb.ConfState{Voters: []uint64{1, leader, follower}},
+			ConfState: &raftpb.ConfState{Voters: []uint64{1, 2, 3}},
 		},
 	})
 	require.NoError(t, err)
+	return node
+}
 
+func TestConnected(t *testing.T) {
+	const leader, follower = 2, 3
+	node := newNode(t)
 	steps, err := node.NewStepper()
 	require.NoError(t, err)
 	connected := func(id uint64, since time.Time) membership.ConnectionState {

@@ -5,9 +5,12 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/engine"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/testkit/statetest"
 )
 
 // TestReplacerFindsBegun: a member knows which learner takes the place of a lost voter, also after
@@ -58,7 +61,8 @@ func TestReplacerFindsBegun(t *testing.T) {
 // TestReplacerForgetsError: an error of one replacement is logged again in a later one.
 func TestReplacerForgetsError(t *testing.T) {
 	t.Parallel()
-	r := &Replacer{Operator: &Operator{Config: newIdleProposer(t).cfg}, logged: "no quorum"}
+	cfg := member.Config{Logger: zap.NewNop(), State: statetest.New(t).State, Consensus: newNode(t)}
+	r := &Replacer{Operator: &Operator{Config: cfg}, logged: "no quorum"}
 	require.NoError(t, r.check(t.Context(), time.Now(), membership.Replacement{}))
 	require.Empty(t, r.logged)
 }

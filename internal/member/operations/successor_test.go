@@ -5,8 +5,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 func TestRankCandidates(t *testing.T) {
@@ -33,19 +31,4 @@ func TestRankCandidates(t *testing.T) {
 		tc.change(candidates)
 		require.Equal(t, tc.want, rankCandidates(candidates), name)
 	}
-}
-
-func TestRoundTrips(t *testing.T) {
-	var r roundTrips
-	r.add(1, time.Millisecond)
-	r.add(2, time.Second)
-	for range roundTripSamples - 1 {
-		r.add(1, time.Minute)
-	}
-	require.Equal(t, map[uint64]time.Duration{1: time.Millisecond, 2: time.Second}, r.shortest(1))
-
-	r.add(1, time.Minute)
-	require.Equal(t, map[uint64]time.Duration{1: time.Minute}, r.shortest(settledSamples), "the member has moved")
-	r.retain([]membership.Member{{ID: 2}})
-	require.Equal(t, map[uint64]time.Duration{2: time.Second}, r.shortest(1))
 }

@@ -10,7 +10,7 @@ import (
 )
 
 func TestOverviewWithReplicas(t *testing.T) {
-	member := func(name, role string, quota float64) *diagnosis.Member {
+	member := func(name string, role diagnosis.Role, quota float64) *diagnosis.Member {
 		return &diagnosis.Member{Name: name, Role: role, Answer: diagnosis.Answer{Metrics: diagnosis.NewMetrics(
 			map[string]float64{"etcd_mvcc_db_total_size_in_bytes": 100, "etcd_server_quota_backend_bytes": quota})}}
 	}

@@ -147,7 +147,8 @@ func (c configCheck) run(ctx context.Context) (r checkResult, err error) {
 	slips := slices.Concat(cfg.Slips(), recorders.FindLost(cfg).Describe())
 	switch {
 	case len(slips) > 0:
-		r.Verdict = display.ReplaceUnprintable("the member would start, but " + strings.Join(slices.Compact(slips), ", and "))
+		r.Verdict = display.ReplaceUnprintable("the member would start, but " +
+			strings.Join(slices.Compact(slips), ", and "))
 		if !c.isInUnit {
 			r.Status = statusSlips
 		}

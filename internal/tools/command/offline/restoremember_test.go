@@ -196,9 +196,9 @@ func TestFileRestoredBefore(t *testing.T) {
 	// Restores differ even if the file is from a cluster that was restored just before.
 	now := time.Now()
 	recent := &etcdfile.Contents{Revision: now.Add(-time.Minute).UnixMicro()}
-	first, err := chooseFilePoint(recent, "latest", 0, false, now)
+	first, err := chooseFilePoint(recent, "latest", 0, now)
 	require.NoError(t, err)
-	second, err := chooseFilePoint(recent, "Latest", 0, false, now.Add(time.Minute))
+	second, err := chooseFilePoint(recent, "Latest", 0, now.Add(time.Minute))
 	require.NoError(t, err)
 	require.Equal(t, int64(60_000_000), second.Bump-first.Bump)
 }
