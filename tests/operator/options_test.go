@@ -223,6 +223,9 @@ func (m *loneMember) ask(args ...string) error {
 		"ETCDCTL_ENDPOINTS=https://127.0.0.1:2379", "ETCDCTL_CACERT=../ca.crt", "ETCDCTL_CERT=../a.crt",
 		"ETCDCTL_KEY=../a.key", "ETCDCTL_DIAL_TIMEOUT=10s", "ETCDCTL_COMMAND_TIMEOUT=10s",
 	}, args...)
+
+	// As in etcdctl, the commands for roles have no timeout.
+	defer time.AfterFunc(15*time.Second, func() { p.Kill() }).Stop()
 	if p.Wait() != nil {
 		return fmt.Errorf("`dolmen %s` fails: %s", strings.Join(args, " "), &p.Output)
 	}
