@@ -36,7 +36,7 @@ func (c *lockChecker) compete(ctx context.Context, d Door, j *journal) {
 		// A lease can expire while its candidate waits, for example during an outage.
 		err := rpctypes.Error(c.holdOnce(ctx, d))
 		if err != nil && ctx.Err() == nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) {
-			j.recordError(err)
+			j.recordError(err, "the lock at "+d.Name)
 		}
 		sleepContext(ctx, holdTime)
 	}

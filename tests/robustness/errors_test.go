@@ -36,10 +36,10 @@ func TestDescribe(t *testing.T) {
 		require.Equal(t, c.retryable, retryable, text)
 	}
 	j := newJournal()
-	j.recordError(rpctypes.ErrNoSpace)
+	j.recordError(rpctypes.ErrNoSpace, "a put")
 	require.Len(t, j.mu.forbidden, 1)
 	j.mayBeFull.Store(true)
-	j.recordError(rpctypes.ErrNoSpace)
+	j.recordError(rpctypes.ErrNoSpace, "a put")
 	require.Len(t, j.mu.forbidden, 1)
 	require.Equal(t, "2 x ResourceExhausted: etcdserver: mvcc: database space exceeded", j.errorCounts())
 }

@@ -351,6 +351,6 @@ func (t *testCluster) compactKnown() {
 	ctx, cancel := context.WithTimeout(context.Background(), requestTimeout)
 	defer cancel()
 	if _, err := t.all.Compact(ctx, revision); err != nil && !errors.Is(err, rpctypes.ErrCompacted) {
-		t.journal.recordError(err)
+		t.journal.recordError(err, "a compaction")
 	}
 }

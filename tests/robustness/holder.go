@@ -29,7 +29,7 @@ const heldSeconds = 3
 func (h *holder) run(ctx context.Context) {
 	for n := 0; ctx.Err() == nil; n++ {
 		if err := h.holdLease(ctx, fmt.Sprintf("%s%d/%d", leasePrefix, h.number, n)); err != nil {
-			h.journal.recordError(err)
+			h.journal.recordError(err, fmt.Sprint("a lease of holder ", h.number))
 		}
 		sleepContext(ctx, time.Duration(h.rng.Int64N(int64(time.Second))))
 	}
@@ -74,7 +74,7 @@ func (h *holder) holdLease(ctx context.Context, key string) error {
 		if gone, err := h.renew(ctx, key, granted.ID); gone {
 			return nil
 		} else if err != nil {
-			h.journal.recordError(err) // the next may be in time
+			h.journal.recordError(err, "the renewal of "+key) // the next may be in time
 		}
 	}
 	if leave {

@@ -2,6 +2,7 @@ package robustness
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 	"sync"
@@ -73,7 +74,7 @@ func (j *journal) add(op *clientcheck.Operation, err error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	if err != nil {
-		j.countError(err)
+		j.countError(err, fmt.Sprintf("%v of client %d", op.Kind, op.Client))
 	}
 	if !op.Answered && !op.Writes() {
 		return
@@ -87,15 +88,15 @@ func (j *journal) add(op *clientcheck.Operation, err error) {
 	j.mu.operations = append(j.mu.operations, op)
 }
 
-// recordError records the error of a request that is not in the journal.
-func (j *journal) recordError(err error) {
+// recordError records the error of a request that is not in the journal. request names it.
+func (j *journal) recordError(err error, request string) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	j.countError(err)
+	j.countError(err, request)
 }
 
 // countError counts an error. The caller holds the lock.
-func (j *journal) countError(err error) {
+func (j *journal) countError(err error, request string) {
 	text, retryable := classifyError(err)
 	j.mu.failed[text]++
 	retryable = retryable || j.mayBeFull.Load() && errors.Is(err, rpctypes.ErrNoSpace) ||
@@ -103,7 +104,8 @@ func (j *journal) countError(err error) {
 		j.losesTokens.Load() && strings.HasSuffix(text, rpctypes.ErrorDesc(rpctypes.ErrGRPCInvalidAuthToken))
 	retryable = retryable || (j.tolerates != nil && j.tolerates(text))
 	if !retryable && len(j.mu.forbidden) < 10 {
-		j.mu.forbidden = append(j.mu.forbidden, text)
+		j.mu.forbidden = append(j.mu.forbidden,
+			fmt.Sprintf("%s (%s, at %s)", text, request, time.Now().Format(time.StampMilli)))
 	}
 }
 

@@ -116,7 +116,7 @@ func (w *watcher) recordCancel(resp clientv3.WatchResponse, err error) {
 			w.name,
 			w.next.Load(), resp.CompactRevision)
 	}
-	w.journal.recordError(err)
+	w.journal.recordError(err, w.name)
 }
 
 // recordEvents checks and records the events of a response.
