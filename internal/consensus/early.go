@@ -9,6 +9,8 @@ import (
 	"sync"
 
 	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/dolmen-io/dolmen/internal/base/files"
 )
 
 // A committed entry is durable on a majority, so a member may apply it before its own log has it.
@@ -129,7 +131,8 @@ func (c *core) advanceBarrier() {
 var ErrLogBehind = errors.New("the raft log lacks entries that this member has applied")
 
 // LogBarrier keeps the files of a member from getting ahead of its raft log. Code that stores
-// something about the applied state first takes that state, then calls Wait, and then writes.
+// something about the applied state writes it through Guard. Code that must decide what happens
+// if the log lags first takes that state, then calls Wait, and then writes.
 //
 // The barrier exists before its Node, because the engine is opened first. The zero value is ready
 // to use, and a nil barrier never waits. Any goroutine may call its methods.
@@ -180,6 +183,11 @@ func (b *LogBarrier) Wait(ctx context.Context) error {
 
 // AwaitLog is Wait without a deadline.
 func (b *LogBarrier) AwaitLog() error { return b.Wait(context.Background()) }
+
+// Guard returns a file system whose writes first call Wait with ctx.
+func (b *LogBarrier) Guard(ctx context.Context, fsys files.System) files.System {
+	return files.Gated(fsys, func() error { return b.Wait(ctx) })
+}
 
 // Drain makes the member apply only written entries from now on, and then waits like Wait. After a
 // success, no call of Wait blocks any more.

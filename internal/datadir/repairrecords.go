@@ -20,9 +20,9 @@ func (o Options) ReadVoters() (Voters, error) {
 	return files.ReadJSON[Voters](o.Files, newDirectory(o).memberPath(votersFile))
 }
 
-// WriteVoters makes the record durable.
-func (d *Directory) WriteVoters(v Voters) error {
-	return files.WriteJSON(d.Files, d.memberPath(votersFile), v)
+// WriteVoters makes the record durable. fsys is the directory's file system, or a guard of it.
+func (d *Directory) WriteVoters(fsys files.System, v Voters) error {
+	return files.WriteJSON(fsys, d.memberPath(votersFile), v)
 }
 
 // Repairs is the content of the REPAIRS file.

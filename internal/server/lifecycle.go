@@ -29,6 +29,11 @@ type lifecycle struct {
 
 	stopOnce sync.Once // closes stopping
 
+	// logWaits ends soon after the member has begun to stop. It bounds the waits of jobs for the raft
+	// log, so that a log that hangs does not block the stop.
+	logWaits    context.Context
+	endLogWaits context.CancelFunc
+
 	// reopens is true if beginReopen has closed stopping.
 	reopens atomic.Bool
 
@@ -50,14 +55,17 @@ type lifecycle struct {
 }
 
 func newLifecycle(lg *zap.Logger) *lifecycle {
+	logWaits, endLogWaits := context.WithCancel(context.Background())
 	return &lifecycle{
-		lg:         lg,
-		ready:      make(chan struct{}),
-		done:       make(chan struct{}),
-		stopping:   make(chan struct{}),
-		failure:    make(chan error, 1),
-		background: newGroup(),
-		core:       newGroup(),
+		logWaits:    logWaits,
+		endLogWaits: endLogWaits,
+		lg:          lg,
+		ready:       make(chan struct{}),
+		done:        make(chan struct{}),
+		stopping:    make(chan struct{}),
+		failure:     make(chan error, 1),
+		background:  newGroup(),
+		core:        newGroup(),
 	}
 }
 

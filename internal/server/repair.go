@@ -207,7 +207,8 @@ func (m *Member) startRepairs() {
 
 	job := &selfrepair.Job{JobConfig: selfrepair.JobConfig{
 		Repairer: m.repairer, Cluster: m.id.Cluster, Roster: m.network.roster, Source: m.network.source,
-		LogKeeper: m.network.sender.LogKeeper, Ready: m.life.ready, AwaitLog: m.disk.LogBarrier().Wait,
+		LogKeeper: m.network.sender.LogKeeper, Ready: m.life.ready,
+		Files:            m.disk.LogBarrier().Guard(m.life.logWaits, m.disk.FileSystem()),
 		OthersTakeWrites: m.serving.forwarder.OthersTakeWrites, OnRepaired: m.auditor.RecordRepair,
 		CheckFiles: func() error {
 			if !m.disks.AreFilesGone() {

@@ -30,10 +30,6 @@ type WriterIndex struct {
 	// it is reached, the oldest half is dropped. 0 means no limit.
 	Limit int
 
-	// AwaitLog, if not nil, blocks until the raft log has all revisions of the index. Save calls it
-	// before it writes.
-	AwaitLog func() error
-
 	// mu guards the following fields.
 	mu    sync.Mutex
 	spans []span // by ascending revisions

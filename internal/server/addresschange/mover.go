@@ -14,6 +14,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/protocol"
@@ -90,8 +91,8 @@ type Config struct {
 	Addresses *PeerAddresses
 	Ready     <-chan struct{} // closed when the member serves clients
 
-	// AwaitLog is consensus.LogBarrier.Wait.
-	AwaitLog func(context.Context) error
+	// Files is a consensus.LogBarrier.Guard.
+	Files files.System
 
 	// KnownMembers returns the members. known is false until the member has applied its log.
 	KnownMembers func() (members []membership.Member, known bool)
@@ -224,10 +225,7 @@ func (v *Mover) Run(ctx context.Context) error {
 		switch {
 		case isComplete:
 			// The record makes later starts ignore the flag. A full disk must not end the member.
-			applied := v.AppliedIndex()
-			if err = v.AwaitLog(ctx); err == nil {
-				err = v.locator.RecordMove(applied)
-			}
+			err = v.locator.RecordMove(v.Files, v.AppliedIndex())
 			v.Logger.Info("the cluster has stored the URLs of --new-peer-urls; remove the flag", zap.Error(err))
 			return v.Addresses.redirect(nil)
 		case err == nil || ctx.Err() != nil:

@@ -53,7 +53,7 @@ func newTestMover(t *testing.T, flag string) *testMover {
 		}),
 		KnownMembers: func() ([]membership.Member, bool) { return m.members, true },
 		AppliedIndex: func() uint64 { return 7 },
-		AwaitLog:     func(context.Context) error { return nil },
+		Files:        files.Unsynced(),
 		IsLeader:     func() bool { return true },
 		Reconfigure: func(_ context.Context, c membership.Change) ([]membership.Member, error) {
 			m.members[0].PeerURLs = c.Member.PeerURLs
@@ -86,7 +86,7 @@ func TestLeaderStoresNewURLs(t *testing.T) {
 func TestRecordWaitsForTheLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newTestMover(t, "a="+newURL)
-		m.AwaitLog = func(context.Context) error { return consensus.ErrLogBehind }
+		m.Files = files.Gated(m.Files, func() error { return consensus.ErrLogBehind })
 		require.NoError(t, m.Addresses.redirect(start.Move{1: {newURL}}))
 		require.NoError(t, m.Run(t.Context()))
 

@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/protocol"
@@ -49,8 +50,8 @@ type JobConfig struct {
 	// Ready is closed when the member serves clients.
 	Ready <-chan struct{}
 
-	// AwaitLog waits until the raft log has all applied entries.
-	AwaitLog func(context.Context) error
+	// Files is a consensus.LogBarrier.Guard.
+	Files files.System
 
 	// CheckFiles is datadir.Directory.CheckFiles, as of a moment ago.
 	CheckFiles func() error
@@ -102,10 +103,7 @@ func (j *Job) RecordVoters(ctx context.Context) error {
 			return
 		}
 
-		err := j.AwaitLog(ctx)
-		if err == nil {
-			err = j.dir.WriteVoters(current)
-		}
+		err := j.dir.WriteVoters(j.Files, current)
 		if err == nil {
 			stored, isUnreadable = current, false
 		} else if !hasWarned && ctx.Err() == nil {

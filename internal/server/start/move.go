@@ -40,8 +40,8 @@ type moveRecord struct {
 func (l Locator) moveRecordPath() string { return filepath.Join(l.memberDir(), datadir.MovedFile) }
 
 // RecordMove notes that the cluster has the URLs of --new-peer-urls at an index of its log.
-func (l Locator) RecordMove(index uint64) error {
-	return files.WriteJSON(l.Disk.FileSystem(), l.moveRecordPath(), moveRecord{URLs: l.Own.NewPeerURLs, Index: index})
+func (l Locator) RecordMove(fsys files.System, index uint64) error {
+	return files.WriteJSON(fsys, l.moveRecordPath(), moveRecord{URLs: l.Own.NewPeerURLs, Index: index})
 }
 
 // RecallMove reports whether an earlier start has completed this --new-peer-urls. A start with
