@@ -33,12 +33,13 @@ const (
 
 // options are the flags.
 type options struct {
-	rows               string
-	small, large       int
-	rounds             int
-	least              time.Duration
-	programs           server.Programs
-	etcdctl, dir, json string
+	rows             string
+	small, large     int
+	rounds           int
+	least            time.Duration
+	programs         server.Programs
+	etcdctl, etcdutl string
+	dir, json        string
 }
 
 func main() {
@@ -51,6 +52,7 @@ func main() {
 	flag.StringVar(&o.programs.Dolmen, "dolmen", "", "our program; it is built if empty")
 	flag.StringVar(&o.programs.Etcd, "etcd", "", "etcd's program; it is built if empty")
 	flag.StringVar(&o.etcdctl, "etcdctl", "", "etcd's client; it is built if empty")
+	flag.StringVar(&o.etcdutl, "etcdutl", "", "etcd's tool for files; it is built if empty")
 	flag.StringVar(&o.dir, "dir", "", "the directory for the data; the system's temporary one if empty")
 	flag.StringVar(&o.json, "json", "", "the file that gets the report")
 	flag.Parse()
@@ -75,6 +77,10 @@ func run(ctx context.Context, out io.Writer, o options) (err error) {
 	}
 	etcdctl := proc.Program{Path: "etcdctl", Module: "tests", Package: "go.etcd.io/etcd/etcdctl/v3"}
 	if o.etcdctl, err = etcdctl.BuildUnless(ctx, o.etcdctl); err != nil {
+		return err
+	}
+	etcdutl := proc.Program{Path: "etcdutl", Module: "tests", Package: "go.etcd.io/etcd/etcdutl/v3"}
+	if o.etcdutl, err = etcdutl.BuildUnless(ctx, o.etcdutl); err != nil {
 		return err
 	}
 	if o.dir, err = os.MkdirTemp(o.dir, "dolmen-width-"); err != nil {

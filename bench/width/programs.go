@@ -17,15 +17,17 @@ const snapshotFile = "snapshot.db"
 
 // dolmen runs a command of Dolmen, and discards what it prints.
 func dolmen(args ...string) action {
-	return func(s *subject) error {
-		var problems bytes.Buffer
-		cmd := s.command(s.ctl, args...)
-		cmd.Stderr = &problems
-		if err := cmd.Run(); err != nil {
-			return fmt.Errorf("%v: %w: %s", cmd, err, &problems)
-		}
-		return nil
+	return func(s *subject) error { return s.run(s.ctl, args...) }
+}
+
+func (s *subject) run(program string, args ...string) error {
+	var problems bytes.Buffer
+	cmd := s.command(program, args...)
+	cmd.Stderr = &problems
+	if err := cmd.Run(); err != nil {
+		return fmt.Errorf("%v: %w: %s", cmd, err, &problems)
 	}
+	return nil
 }
 
 // ctl runs etcdctl for etcd, and "dolmen ctl" for Dolmen.
@@ -39,6 +41,14 @@ func ctl(args ...string) action {
 }
 
 func saveSnapshot(s *subject) error { return ctl("snapshot", "save", snapshotFile)(s) }
+
+const restoredDir = "restored"
+
+func removeRestored(s *subject) error { return os.RemoveAll(s.dir + "/" + restoredDir) }
+
+func restoreSnapshot(s *subject) error {
+	return s.run(s.utl, "snapshot", "restore", snapshotFile, "--data-dir="+restoredDir)
+}
 
 const (
 	exportFile = "export.json"

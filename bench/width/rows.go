@@ -86,7 +86,7 @@ func tables() []table {
 		}},
 		{setup: []action{fillValues(500, 100), compact}, rows: []row{
 			{name: "compaction of one revision", before: []action{put(500), (*subject).settle}, call: compact, settles: true},
-			{name: "defragment", call: defragment},
+			{name: "defragment", before: []action{put(500)}, call: defragment, settles: true},
 			{name: "HashKV after a put", before: []action{put(500)}, call: hashKV},
 		}},
 		{setup: []action{fillLease}, rows: []row{{name: "lease: time to live, with all keys", call: listLeasedKeys}}},
@@ -197,6 +197,7 @@ func commandRows() []row {
 		{name: "ctl get --prefix", call: ctl("get", "--prefix", prefix)},
 		{name: "ctl endpoint health", call: ctl("endpoint", "health")},
 		{name: "ctl snapshot save", call: saveSnapshot},
+		{name: "snapshot restore", before: []action{saveSnapshot, removeRestored}, call: restoreSnapshot},
 		{name: "export, against ctl get --prefix", call: dolmen("export", "--prefix", prefix),
 			against: ctl("get", "--prefix", prefix)},
 		{name: "ls of a folder, against ctl get --count-only", call: dolmen("ls", "/"),

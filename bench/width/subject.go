@@ -28,6 +28,7 @@ type subject struct {
 	ctx          context.Context //nolint:containedctx // it keeps the rows short, and ends with the run
 	name, dir    string
 	program, ctl string
+	utl          string // the program that restores a snapshot
 
 	keys     int   // the size of the store
 	filledAt int64 // the revision of the last of these keys
@@ -42,8 +43,9 @@ type subject struct {
 // newSubject starts and fills a member.
 func newSubject(ctx context.Context, o options, name string, t table, keys int) (s *subject, err error) {
 	s = &subject{ctx: ctx, name: name, keys: keys, program: o.programs.Dolmen, ctl: o.programs.Dolmen}
+	s.utl = o.programs.Dolmen
 	if name == measure.Reference {
-		s.program, s.ctl = o.programs.Etcd, o.etcdctl
+		s.program, s.ctl, s.utl = o.programs.Etcd, o.etcdctl, o.etcdutl
 	}
 	if s.dir, err = os.MkdirTemp(o.dir, name); err != nil {
 		return nil, err

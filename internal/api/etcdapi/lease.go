@@ -10,6 +10,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/config/limit"
@@ -122,31 +123,41 @@ func remainingSeconds(t lease.TimeToLive) int64 {
 // encodeTimeToLive adds keys to res, and returns res as an *encodedResponse whose memory is
 // reserved.
 func encodeTimeToLive(res *pb.LeaseTimeToLiveResponse, keys []string, reserved *reserver) (any, error) {
-	// Memory is reserved before the keys are copied. The copies count both as allocated memory and
-	// as length of the response, so Reserve gets their size twice.
-	keyBytes := int64(0)
+	keyBytes := 0
 	for _, k := range keys {
-		keyBytes += int64(messageSize(len(k)))
+		keyBytes += messageSize(len(k))
 	}
-	if err := reserved.Reserve(keyBytes, keyBytes); err != nil {
+	if err := reserved.Reserve(int64(keyBytes), int64(keyBytes)); err != nil {
 		reserved.reservation.Release()
 		return nil, err
 	}
-	for _, k := range keys {
-		res.Keys = append(res.Keys, []byte(k))
+
+	// The keys are the last field. Encoding them here saves a copy of each.
+	const fieldKeys = 5
+	answer := encodeMessage(res, res.Header.Revision)
+	appendOthers := answer.appendTo
+	answer.size += keyBytes
+	answer.appendTo = func(b []byte) []byte {
+		b = appendOthers(b)
+		for _, k := range keys {
+			b = protowire.AppendString(protowire.AppendTag(b, fieldKeys, protowire.BytesType), k)
+		}
+		return b
 	}
-	return encodeReserved(res, res.Header.Revision, reserved)
+	return holdReserved(answer, reserved)
 }
 
-// encodeReserved returns a response of the Lease service as an *encodedResponse that holds its
-// reserved memory.
-func encodeReserved(res proto.Message, revision int64, reserved *reserver) (any, error) {
-	answer := &encodedResponse{revision: revision, size: proto.Size(res), appendTo: func(b []byte) []byte {
+// encodeMessage returns a response of the Lease service as an encodedResponse.
+func encodeMessage(res proto.Message, revision int64) *encodedResponse {
+	return &encodedResponse{revision: revision, size: proto.Size(res), appendTo: func(b []byte) []byte {
 		// MarshalAppend fails only for invalid strings, and the message has no strings.
 		b, _ = proto.MarshalOptions{}.MarshalAppend(b, res)
 		return b
 	}}
+}
 
+// holdReserved returns a response that holds its reserved memory.
+func holdReserved(answer *encodedResponse, reserved *reserver) (any, error) {
 	// The reservation so far is an estimate. It is resized to the whole message, and passed
 	// to the response. The transport releases it when the response is sent.
 	if err := reserved.resizeToMessage(answer.size); err != nil {
@@ -197,7 +208,7 @@ func (s leaseServer) list(ctx context.Context, r *pb.LeaseLeasesRequest) (any, e
 		for _, id := range ids {
 			res.Leases = append(res.Leases, &pb.LeaseStatus{ID: id})
 		}
-		return encodeReserved(res, rev, reserved)
+		return holdReserved(encodeMessage(res, rev), reserved)
 	})
 }
 
