@@ -182,7 +182,9 @@ func (s Starter) askAny(ctx context.Context, urls []string, flags config.Initial
 	}
 
 	// With --join, the flags have an earlier answer, and other machines may have joined since.
-	hasSize := func(c runningCluster) bool { return len(s.Config.Join) > 0 || len(c.members) == len(flags.Members) }
+	hasSize := func(c runningCluster) bool {
+		return len(s.Config.Join) > 0 || len(c.listComparable(flags)) == len(flags.Members)
+	}
 
 	var best runningCluster
 	var reasons []error
@@ -214,6 +216,24 @@ func (s Starter) askAny(ctx context.Context, urls []string, flags config.Initial
 	return best, nil
 }
 
+// listComparable returns the members that --initial-cluster must have. It may lack read replicas,
+// because adding one changes no flag of the voters.
+func (c runningCluster) listComparable(flags config.InitialCluster) []membership.Member {
+	if len(c.members) == len(flags.Members) { // a replica may be listed under another host name
+		return c.members
+	}
+	return slices.DeleteFunc(slices.Clone(c.members), func(m membership.Member) bool {
+		return m.IsReplica() && !hasURLsOf(flags.Members, m)
+	})
+}
+
+// hasURLsOf reports whether a member of a list has the peer URLs of m.
+func hasURLsOf(list []membership.Member, m membership.Member) bool {
+	return slices.ContainsFunc(list, func(o membership.Member) bool {
+		return slices.Equal(sortedURLs(o.PeerURLs), sortedURLs(m.PeerURLs))
+	})
+}
+
 // matchMembers checks that --initial-cluster has the same members as the running cluster, by their
 // peer URLs. Like etcd, it resolves host names, so that different URLs can match. It returns this
 // member as the running cluster knows it. After an error, the caller must ignore self.
@@ -225,6 +245,7 @@ func (s Starter) matchMembers(
 	// the replacement, and may have it otherwise. Drop the entry from both lists to accept either.
 	flags.Members = slices.DeleteFunc(slices.Clone(flags.Members), membership.Member.IsBeingReplaced)
 	running.members = slices.DeleteFunc(slices.Clone(running.members), membership.Member.IsBeingReplaced)
+	running.members = running.listComparable(flags)
 	if len(flags.Members) != len(running.members) {
 		return self, fmt.Errorf(
 			"member count is unequal: %s says that the cluster has %d members, --initial-cluster has %d: %s",
@@ -422,12 +443,6 @@ func tooManyLearnersError(learners, most int) error {
 // describeDifference returns a text for errors. It lists the members that only the running cluster
 // or only --initial-cluster has, and says how to correct the flag.
 func (c runningCluster) describeDifference(flags config.InitialCluster) string {
-	hasURLsOf := func(list []membership.Member, m membership.Member) bool {
-		return slices.ContainsFunc(list, func(o membership.Member) bool {
-			return slices.Equal(sortedURLs(o.PeerURLs), sortedURLs(m.PeerURLs))
-		})
-	}
-
 	var parts []string
 	for _, m := range c.members {
 		if !hasURLsOf(flags.Members, m) {

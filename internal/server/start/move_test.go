@@ -116,7 +116,7 @@ func TestMoveCountsOnlyIfCommitted(t *testing.T) {
 	l, _ := newLocator(t)
 	l.Disk, l.Config.DataDir = filesOnly{}, t.TempDir()
 	require.NoError(t, os.Mkdir(l.memberDir(), 0o700))
-	require.NoError(t, l.RecordMove(9))
+	require.NoError(t, l.RecordMove(l.Disk.FileSystem(), 9))
 
 	var from Result
 	from.Consensus.Applied = 8

@@ -39,6 +39,31 @@ func TestJoinResolvesOnlyDifferentURLs(t *testing.T) {
 	require.Empty(t, warnings.All())
 }
 
+// TestInitialClusterMayLackReplicas: a voter that has lost its data rejoins with its old flags, also
+// after read replicas were added. Other learners still count.
+func TestInitialClusterMayLackReplicas(t *testing.T) {
+	match := func(list string, added membership.Member) error {
+		listed, err := types.NewURLsMap(list)
+		require.NoError(t, err)
+		flags, err := config.NewInitialCluster("b", listed, "token")
+		require.NoError(t, err)
+
+		running := runningCluster{members: []membership.Member{
+			{ID: 1, PeerURLs: []string{"http://10.0.0.1:2380"}},
+			{ID: 2, PeerURLs: []string{"http://10.0.0.2:2380"}},
+			added,
+		}}
+		_, err = Starter{Logger: zap.NewNop()}.matchMembers(t.Context(), flags, running)
+		return err
+	}
+	const voters = "a=http://10.0.0.1:2380,b=http://10.0.0.2:2380"
+	learner := membership.Member{ID: 3 << 32, PeerURLs: []string{"http://10.0.0.3:2380"}, IsLearner: true}
+
+	require.NoError(t, match(voters, learner.AsReplica()))
+	require.NoError(t, match(voters+",c=http://10.0.0.3:2380", learner.AsReplica()))
+	require.ErrorContains(t, match(voters, learner), "member count is unequal")
+}
+
 // TestSRVRecordsOfBothSchemes: each member finds the same members, with the URLs that they
 // advertise.
 func TestSRVRecordsOfBothSchemes(t *testing.T) {
