@@ -42,15 +42,7 @@ type logID struct {
 
 // readLogID returns the identity of the log in a directory, "" if the log has none.
 func readLogID(fsys files.System, dir string) (string, error) {
-	b, err := files.ReadFile(fsys, filepath.Join(dir, idFile))
-	if errors.Is(err, fs.ErrNotExist) {
-		return "", nil
-	}
-
-	var id logID
-	if err == nil {
-		err = json.Unmarshal(b, &id)
-	}
+	id, err := files.ReadJSON[logID](fsys, filepath.Join(dir, idFile))
 	if err != nil {
 		return "", fmt.Errorf("read the identity of the raft log in %s: %w", dir, err)
 	}

@@ -10,15 +10,20 @@ package files
 import (
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"io/fs"
 	"os"
+	"path/filepath"
 	"syscall"
 	"time"
 )
 
 // ErrLocked says that another process, or another open file of this one, holds the lock of a file.
 var ErrLocked = errors.New("the file is locked by another process")
+
+// ErrDamaged says that a small file does not have the content that was written to it.
+var ErrDamaged = errors.New("the file is damaged")
 
 // FileMode and DirMode are the permissions of the files and directories that a member creates.
 // Other users cannot read them.
@@ -342,18 +347,18 @@ func removeIfExists(fsys System, name string) error {
 }
 
 // ReadJSON returns the value in a file that WriteJSON has written, and the zero value if there is
-// no file.
+// no file. The error is ErrDamaged if the file has no such value.
 func ReadJSON[T any](fsys System, path string) (T, error) {
 	var value, none T
 	content, err := ReadFile(fsys, path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return none, nil
 	}
-	if err == nil {
-		err = json.Unmarshal(content, &value)
-	}
 	if err != nil {
 		return none, err
+	}
+	if err := json.Unmarshal(content, &value); err != nil {
+		return none, fmt.Errorf("%s: %w: %w", filepath.Base(path), ErrDamaged, err)
 	}
 	return value, nil
 }

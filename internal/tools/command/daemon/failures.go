@@ -80,7 +80,7 @@ func (p *program) openFailureStatus(err error) int {
 		wal.ErrOccupied,
 		config.ErrUnprotected, start.ErrNeedsInsecure, start.ErrWouldAdmitAll, start.ErrWouldLockOut,
 		config.ErrDuplicateKey, start.ErrDataElsewhere, start.ErrLostJoin, start.ErrWouldAdmitMore,
-		start.ErrWouldOpen, etcdfile.ErrDamaged, etcdfile.ErrVersion)
+		start.ErrWouldOpen, files.ErrDamaged, etcdfile.ErrDamaged, etcdfile.ErrVersion)
 	if refused || isUnusableCertificate(err) {
 		return p.permanentFailureStatus(command.StatusFailed)
 	}
@@ -154,6 +154,9 @@ const (
 // Under the name etcd, the program therefore uses that text too, after a line with the real reason.
 func (p *program) logStartError(lg *zap.Logger, cfg *config.Config, err error) {
 	err = files.ExplainAccess(err)
+	if errors.Is(err, files.ErrDamaged) {
+		err = fmt.Errorf("%w; %s", err, files.ReplaceAdvice)
+	}
 	if errors.Is(err, start.ErrRegistryFull) {
 		lg.Warn("failed to bootstrap; discovery token was already used",
 			zap.String("discovery-token", cfg.Discovery.Token),
