@@ -86,8 +86,9 @@ func tables() []table {
 		}},
 		{setup: []action{fillValues(500, 100), compact}, rows: []row{
 			{name: "compaction of one revision", before: []action{put(500), (*subject).settle}, call: compact, settles: true},
-			{name: "defragment", before: []action{put(500)}, call: defragment, settles: true},
 			{name: "HashKV after a put", before: []action{put(500)}, call: hashKV},
+			{name: "defragment", before: []action{fillValues(500, 100), compact, (*subject).settle},
+				call: defragment, settles: true},
 		}},
 		{setup: []action{fillLease}, rows: []row{{name: "lease: time to live, with all keys", call: listLeasedKeys}}},
 		{setup: []action{few}, rows: []row{
