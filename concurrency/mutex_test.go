@@ -75,6 +75,7 @@ func TestOrder(t *testing.T) {
 			awaitKeys(t, client, t.Name()+"/", int64(i+2))
 		}
 		require.Len(t, watches, waiters, "each waits for another")
+		var own [waiters]string
 		for i := range waiters {
 			select {
 			case r := <-pending[i]:
@@ -84,14 +85,20 @@ func TestOrder(t *testing.T) {
 			require.NoError(t, last.Release(testContext(t)))
 			h := succeeded(t, pending[i])
 			require.Greater(t, h.Token(), last.Token())
-			last = h
+			last, own[i] = h, h.Key()
 		}
 		again := 0
 		if strings.HasSuffix(t.Name(), "semaphore") {
 			again = 1 // the first of the line turns from the line to the slots
 		}
 		for i := range waiters {
-			require.LessOrEqual(t, len(keys[i]), again, "a waiter was woken for another")
+			others := 0
+			for range len(keys[i]) {
+				if <-keys[i] != own[i] { // an elected leader watches its own key
+					others++
+				}
+			}
+			require.LessOrEqual(t, others, again, "a waiter was woken for another")
 		}
 	})
 }
@@ -170,13 +177,14 @@ func TestWaiterEnds(t *testing.T) {
 func TestCause(t *testing.T) {
 	forHolders(t, func(t *testing.T, take func(*concurrency.Session) func() (*concurrency.Hold, error)) {
 		s := ownSession(t, ttl)
+		keys := watched(s.Client())
 		_, err := take(s)()
 		require.NoError(t, err)
-		keys := watched(s.Client())
 		ctx, cancel := context.WithCancelCause(testContext(t))
 		kind := t.Name()[len("TestCause/"):]
 		waiting := start(func() (*concurrency.Hold, error) { return holders[kind](ctx, s, t.Name()) })
 		receive(t, keys)
+		awaitKeys(t, s.Client(), t.Name()+"/", 2) // the watch may be that of an elected leader
 		cancel(errors.New("the caller's own reason"))
 		require.ErrorIs(t, receive(t, waiting).err, context.Canceled)
 		awaitKeys(t, s.Client(), t.Name()+"/", 1)
