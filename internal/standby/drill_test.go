@@ -48,10 +48,10 @@ func TestWatchesAfterDrill(t *testing.T) {
 
 			// Watches from before the drill, and from after a new list, get everything.
 			require.Len(t, (<-watchAfter(fork)).Events, sourceWrites)
-			listed := must(b.Get(b.ctx(), "k")).Header.Revision
+			afterList := watchAfter(must(b.Get(b.ctx(), "k")).Header.Revision)
 			a.put("k", "next")
 			b.awaitEqual(a)
-			require.Len(t, (<-watchAfter(listed)).Events, 1)
+			require.Len(t, (<-afterList).Events, 1)
 		})
 	}
 }

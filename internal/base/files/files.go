@@ -351,7 +351,7 @@ func removeIfExists(fsys System, name string) error {
 func ReadJSON[T any](fsys System, path string) (T, error) {
 	var value, none T
 	content, err := ReadFile(fsys, path)
-	if errors.Is(err, fs.ErrNotExist) {
+	if isAbsent(err) {
 		return none, nil
 	}
 	if err != nil {
