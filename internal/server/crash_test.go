@@ -347,8 +347,9 @@ func TestCrashWithoutSync(t *testing.T) {
 				o.stop(m)
 				require.NotEmpty(t, problems)
 				// Where later writes have survived, the log itself tells that earlier ones are
-				// missing.
-				require.Regexp(t, "lost: revision|the raft log is damaged|is lost although it was on disk",
+				// missing. So does an engine that has flushed by itself.
+				require.Regexp(t,
+					"lost: revision|the raft log is damaged|is lost although it was on disk|the log has lost its end",
 					fmt.Sprint(problems))
 			})
 		}

@@ -138,7 +138,7 @@ func TestDataDirectoriesThatCannotBeUsed(t *testing.T) {
 				cfg.DataDir = filepath.Join(cfg.DataDir, "f")
 				write(t, "", cfg.DataDir)
 			},
-			nil, "create the data directory",
+			nil, "member: not a directory",
 		},
 		{
 			"a directory for a lock",

@@ -74,7 +74,7 @@ func TestFileAtSocketPath(t *testing.T) {
 	path := filepath.Join(dir, "notes:0")
 	require.NoError(t, os.WriteFile(path, []byte("content"), 0o600))
 	output, status := runRefused(t, dir, []string{"RESTART_PREVENT_EXIT_STATUS=78"},
-		"--listen-client-urls=unix://notes:0")
+		"--name=a", "--listen-client-urls=unix://notes:0")
 
 	content, err := os.ReadFile(path)
 	require.NoError(t, err)

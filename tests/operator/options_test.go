@@ -50,7 +50,8 @@ const (
 // flag, as a variable and in a file. check-config must agree with each start, and must notice a
 // slip that cannot be meant. No protection may end while status exits with 0.
 //
-// With -short, each slip of an option comes in only one of the three ways.
+// With -short, each slip of an option comes in only one of the three ways, and only every fifth
+// option beside those of protectedMember is tried.
 func TestOptions(t *testing.T) {
 	program, err := harness.DolmenPath()
 	require.NoError(t, err)
@@ -81,6 +82,9 @@ func TestOptions(t *testing.T) {
 	for i, name := range slices.Sorted(maps.Keys(all)) {
 		if all[name].key == "" {
 			continue // such as --version, which is no setting of a member
+		}
+		if testing.Short() && protectedMember[name] == "" && i%5 != 0 {
+			continue
 		}
 		t.Run(name, func(t *testing.T) {
 			m := &loneMember{t: t, program: program, options: all, name: name}
