@@ -25,7 +25,9 @@ var base = flag.String("base", harness.LatestRelease, "the commit whose users mu
 var accepted = map[string]string{
 	`\.slowest\[\]\.(user|key|end)\w* as string: gone$`: "chance decides which requests are the slowest, " +
 		"and not all have these fields; the list of the largest has the same type",
-	`(?i)high.revisions`: "it served only builds before 1.0, which were never published",
+	`(?i)high.revisions`:                       "it served only builds before 1.0, which were never published",
+	`flag --grpc-transport: "" was`:            "the flag is still accepted, and has no effect",
+	`^dolmen backup verify: flag --at: "" was`: "without --at, each current timeline is checked; the changelog has the step",
 }
 
 // TestReleased finds everything again that users of an earlier version depend on.
