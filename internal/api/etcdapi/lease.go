@@ -10,7 +10,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/config/limit"
@@ -133,14 +132,13 @@ func encodeTimeToLive(res *pb.LeaseTimeToLiveResponse, keys []string, reserved *
 	}
 
 	// The keys are the last field. Encoding them here saves a copy of each.
-	const fieldKeys = 5
 	answer := encodeMessage(res, res.Header.Revision)
 	appendOthers := answer.appendTo
 	answer.size += keyBytes
 	answer.appendTo = func(b []byte) []byte {
 		b = appendOthers(b)
 		for _, k := range keys {
-			b = protowire.AppendString(protowire.AppendTag(b, fieldKeys, protowire.BytesType), k)
+			b = append(openMessage(b, fieldTimeToLiveKeys, len(k)), k...)
 		}
 		return b
 	}

@@ -38,6 +38,8 @@ const (
 	fieldGrantID  = 2
 	fieldGrantTTL = 3
 
+	fieldTimeToLiveKeys = 5
+
 	fieldWatchID       = 2
 	fieldWatchCreated  = 3
 	fieldWatchCanceled = 4
