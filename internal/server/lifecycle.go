@@ -69,6 +69,11 @@ func newLifecycle(lg *zap.Logger) *lifecycle {
 	}
 }
 
+// guardFiles returns the file system for jobs that store something about the applied state.
+func (l *lifecycle) guardFiles(d disk) files.System {
+	return d.LogBarrier().Guard(l.logWaits, d.FileSystem())
+}
+
 // runPart runs one part of the member. If the part returns an error or panics, the member stops,
 // but not the program that embeds it.
 func (l *lifecycle) runPart(ctx context.Context, name string, run func(context.Context) error) {

@@ -207,8 +207,7 @@ func (m *Member) startRepairs() {
 
 	job := &selfrepair.Job{JobConfig: selfrepair.JobConfig{
 		Repairer: m.repairer, Cluster: m.id.Cluster, Roster: m.network.roster, Source: m.network.source,
-		LogKeeper: m.network.sender.LogKeeper, Ready: m.life.ready,
-		Files:            m.disk.LogBarrier().Guard(m.life.logWaits, m.disk.FileSystem()),
+		LogKeeper: m.network.sender.LogKeeper, Ready: m.life.ready, Files: m.life.guardFiles(m.disk),
 		OthersTakeWrites: m.serving.forwarder.OthersTakeWrites, OnRepaired: m.auditor.RecordRepair,
 		CheckFiles: func() error {
 			if !m.disks.AreFilesGone() {
