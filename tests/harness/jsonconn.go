@@ -4,10 +4,11 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
-	"sync"
+	"sync/atomic"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
@@ -18,7 +19,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// JSONConn sends the calls of gRPC clients to the JSON API. A stream sends only its first request.
+// JSONConn sends the calls of gRPC clients to the JSON API. A stream can send only one request. A
+// second one breaks it, so that clientv3 repeats that request on a new stream.
 type JSONConn struct {
 	Client *http.Client
 	// URL returns the client URL for the next call.
@@ -95,7 +97,9 @@ func (c JSONConn) Invoke(ctx context.Context, method string, request, response a
 // NewStream implements grpc.ClientConnInterface.
 func (c JSONConn) NewStream(ctx context.Context, _ *grpc.StreamDesc, method string, _ ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	return &jsonStream{ctx: ctx, conn: c, method: method, first: make(chan any, 1)}, nil
+	s := &jsonStream{ctx: ctx, conn: c, method: method, first: make(chan any, 1)}
+	s.open, s.end = context.WithCancel(ctx)
+	return s, nil
 }
 
 // jsonStream posts its first request when the caller waits for the first response.
@@ -106,9 +110,13 @@ type jsonStream struct {
 	conn   JSONConn
 	method string
 
-	sent  sync.Once
-	first chan any
-	lines *json.Decoder
+	// open ends with ctx, or at the second request.
+	open context.Context
+	end  context.CancelFunc
+
+	hasSent atomic.Bool
+	first   chan any
+	lines   *json.Decoder
 }
 
 func (s *jsonStream) Context() context.Context { return s.ctx }
@@ -116,21 +124,33 @@ func (s *jsonStream) Context() context.Context { return s.ctx }
 func (s *jsonStream) CloseSend() error { return nil }
 
 func (s *jsonStream) SendMsg(request any) error {
-	s.sent.Do(func() { s.first <- request })
+	if s.hasSent.Swap(true) {
+		s.end()
+	} else {
+		s.first <- request
+	}
 	return nil
 }
 
 func (s *jsonStream) RecvMsg(response any) error {
+	err := s.receive(response)
+	if err != nil && s.open.Err() != nil {
+		return connectionError(s.ctx, errors.New("the stream has got a second request"))
+	}
+	return err
+}
+
+func (s *jsonStream) receive(response any) error {
 	if s.lines == nil {
 		select {
-		case <-s.ctx.Done():
-			return connectionError(s.ctx, nil)
+		case <-s.open.Done():
+			return s.open.Err()
 		case request := <-s.first:
-			body, err := s.conn.post(s.ctx, s.method, request)
+			body, err := s.conn.post(s.open, s.method, request)
 			if err != nil {
 				return err
 			}
-			context.AfterFunc(s.ctx, func() { _ = body.Close() })
+			context.AfterFunc(s.open, func() { _ = body.Close() })
 			s.lines = json.NewDecoder(body)
 		}
 	}
