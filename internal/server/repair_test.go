@@ -302,6 +302,34 @@ func TestScrubRestartsOneAtATime(t *testing.T) {
 	f.requireRepaired(second, 1)
 }
 
+// TestChecksumsSpareKnownDamage: a read of the damage would stop a member, possibly while the
+// cluster needs its vote.
+func TestChecksumsSpareKnownDamage(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	f := newRepairFleet(t, 3, func(c *config.Config) {
+		require.NoError(t, c.FeatureGates.Set("InitialCorruptCheck=true"))
+		c.IsEmbedded = true // it waits for its restart
+	})
+	f.damageAndScrub(1)
+	f.awaitRepairState(1, protocol.RepairNeedsRestart)
+
+	// The initial check of another member can ask only the damaged one.
+	f.stop(2)
+	f.stop(0)
+	f.open(0)
+	f.awaitReady(0)
+	f.put(1, "after the check of another member", "v")
+
+	// Without a source, a member starts on its damaged engine, and makes its own check.
+	f.damageAndScrub(0)
+	f.stop(0)
+	f.open(0)
+	f.awaitReady(0)
+	require.True(t, f.members[0].isDamaged())
+	f.put(0, "after its own check", "v")
+}
+
 func TestScrubRestartsOnlyIfThatIsSafe(t *testing.T) {
 	slowtest.Skip(t)
 	t.Parallel()

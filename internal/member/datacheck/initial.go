@@ -2,6 +2,7 @@ package datacheck
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"time"
 
@@ -37,7 +38,7 @@ func (c *Checks) CheckInitially(ctx context.Context) error {
 	c.LeasesPaused.Store(true)
 	defer c.LeasesPaused.Store(false)
 	verdict, err := c.compare(ctx, AtCurrentRevision)
-	if err != nil && verdict != Differs {
+	if err != nil && verdict != Differs && !errors.Is(err, ErrDamaged) {
 		return err
 	}
 	if verdict == Disputed {
