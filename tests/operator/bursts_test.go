@@ -195,6 +195,11 @@ func (o *operator) joinBesideWrites() {
 	o.temporary = settings{"MEMORY_BUDGET": "64M", "MAX_WALS": "1", "QUOTA_BACKEND_BYTES": fmt.Sprint(4 * quota)}
 	o.changeAll(o.temporary)
 
+	// A leader keeps no log on a disk that is filling up, as with the ballast of an earlier step.
+	for _, m := range o.members {
+		o.must(m, "dolmen ctl defrag --command-timeout=1m")
+	}
+
 	leader := o.findLeader()
 	o.site.Note("A client writes %d MiB that cannot be compressed.", ballastMiB)
 	for i := range ballastMiB {
