@@ -119,7 +119,9 @@ func TestBesideTheLastRelease(t *testing.T) {
 
 	restartWith(1, "")
 	require.NoError(t, victim.AwaitLog(repairedLine))
-	require.NoError(t, awaitStatus(t, victim, "Check the disk and the memory"))
+	require.Eventually(t, func() bool { // for a moment, the others miss the member that has restarted
+		return awaitStatus(t, victim, "Check the disk and the memory") == nil
+	}, patience, 500*time.Millisecond)
 
 	restartWith(0, released)
 	require.NoError(t, checkData(t.Context(), connect(t, harness.ClientFiles{}, victim), l.list()))
