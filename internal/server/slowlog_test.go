@@ -130,7 +130,7 @@ func awaitAtBarrier(t *testing.T, functions ...string) {
 }
 
 // readFiles returns the checksum of each file below a directory. It leaves out the log's own files,
-// and empty ones.
+// empty ones, and PROGRESS, which a timer updates with what the log has made durable.
 func readFiles(t *testing.T, dir string) map[string]uint32 {
 	t.Helper()
 	sums := map[string]uint32{}
@@ -140,7 +140,7 @@ func readFiles(t *testing.T, dir string) map[string]uint32 {
 			return err
 		case entry.Name() == "wal":
 			return fs.SkipDir
-		case entry.IsDir():
+		case entry.IsDir(), strings.HasPrefix(entry.Name(), "PROGRESS"):
 			return nil
 		}
 		content, err := os.ReadFile(path)
