@@ -65,8 +65,12 @@ func (c JSONConn) post(ctx context.Context, method string, request any) (io.Read
 		return response.Body, nil
 	}
 	defer response.Body.Close()
+
+	// After the end of ctx, net/http closes TLS in two steps. In between, it can still read the
+	// member's answer to the first one, which is the code Canceled.
 	var failure jsonError
-	if err := json.NewDecoder(response.Body).Decode(&failure); err != nil || failure.Code == codes.OK {
+	err = json.NewDecoder(response.Body).Decode(&failure)
+	if err != nil || failure.Code == codes.OK || ctx.Err() != nil {
 		return nil, connectionError(ctx, fmt.Errorf("HTTP status %s", response.Status))
 	}
 	return nil, status.Error(failure.Code, failure.Message)
