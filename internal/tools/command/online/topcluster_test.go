@@ -96,5 +96,6 @@ func TestTopNamesHarmfulClients(t *testing.T) {
 	require.NoError(t, err)
 	out, _ := run(t, members[0].Endpoints()[0], command.StatusOK, "top", "--json", asRoot)
 	require.Contains(t, out, `{"name":"user lessee","watches":0,"streams":0,"leases":199}`)
-	require.Regexp(t, `"name":"lister","requests":10,"bytes":8388\d{4}}`, out, "large requests count exactly")
+	// The user's own count also has its logins, which are small, and so are in the sample by chance.
+	require.Regexp(t, `"name":"/app/big/","requests":18,"bytes":9227\d{4}}`, out, "large requests count exactly")
 }
