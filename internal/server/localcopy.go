@@ -119,9 +119,6 @@ func (r *localCopy) isCorrupt() bool {
 
 // hashKV returns the checksum of the history up to a revision, and the current revision.
 func (r *localCopy) hashKV(ctx context.Context, revision int64) (datacheck.DataHash, error) {
-	if r.isDamaged() {
-		return datacheck.DataHash{}, datacheck.ErrDamaged
-	}
 	if revision == datacheck.AtCurrentRevision {
 		slots.Widen()
 	}

@@ -171,7 +171,7 @@ func newRepairHandlers(r *selfrepair.Repairer) placeholderHandlers {
 }
 
 // isDamaged reports whether the engine is known to be damaged.
-func (r *localCopy) isDamaged() bool { return r.repairer != nil && r.repairer.IsDamaged() }
+func (r *localCopy) isDamaged() bool { return r.repairer.IsDamaged() }
 
 // recordFailure returns the error that stops the member, as selfrepair.ErrDue if the next start
 // repairs its cause.

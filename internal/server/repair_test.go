@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
@@ -328,6 +329,30 @@ func TestChecksumsSpareKnownDamage(t *testing.T) {
 	f.awaitReady(0)
 	require.True(t, f.members[0].isDamaged())
 	f.put(0, "after its own check", "v")
+}
+
+// TestLoneMemberSparesKnownDamage: neither its backup nor a standby's comparison may stop a member
+// that nobody can repair.
+func TestLoneMemberSparesKnownDamage(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	f := newRepairFleet(t, 1, asConfigured)
+	f.damageAndScrub(0)
+	m := f.members[0]
+
+	archived := &archivedMember{localCopy: m.localCopy, checks: m.checks}
+	require.ErrorIs(t, archived.CheckData(t.Context()), mvcc.ErrDamaged)
+	_, err := archived.HashKV(t.Context())
+	require.ErrorIs(t, err, mvcc.ErrDamaged)
+
+	endpoint := f.cfgs[0].ListenClientURLs[0].Host
+	client, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, Logger: zap.NewNop()})
+	require.NoError(t, err)
+	defer client.Close()
+	_, err = client.HashKV(t.Context(), endpoint, 0)
+	require.ErrorContains(t, err, "has a damaged engine")
+
+	f.put(0, "afterwards", "v")
 }
 
 func TestScrubRestartsOnlyIfThatIsSafe(t *testing.T) {

@@ -57,10 +57,6 @@ type MajorityCheck struct {
 	ReadRevisions func(context.Context) (current, compacted int64, err error)
 }
 
-// ErrDamaged says that a member computes no checksum for a comparison, because it knows of damage in
-// its engine. Reading that would stop the member before its turn to restart.
-var ErrDamaged = errors.New("this member has a damaged engine, and compares no data until it is repaired")
-
 // ReadHash returns the checksum of a state up to a revision, for a comparison of members. The other
 // fields are set also after an error.
 //

@@ -140,8 +140,11 @@ func (r *Repairer) update(change func(*datadir.Repairs)) error {
 	return nil
 }
 
-// IsDamaged reports whether the engine in use is known to be damaged.
+// IsDamaged reports whether the engine in use is known to be damaged. r may be nil.
 func (r *Repairer) IsDamaged() bool {
+	if r == nil {
+		return false
+	}
 	damaged := *r.damagedEngine.Load()
 	return damaged != "" && damaged == r.dir.EngineName()
 }
