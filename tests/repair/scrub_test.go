@@ -36,15 +36,14 @@ func startWithColdData(t *testing.T) (*harness.Cluster, *ledger) {
 	return c, l
 }
 
-// awaitStatus waits until `dolmen status` prints a text, and returns its error.
-func awaitStatus(t *testing.T, m *harness.Server, text string) (err error) {
+// awaitStatus waits until `dolmen status` prints a text, and check accepts its error.
+func awaitStatus(t *testing.T, m *harness.Server, check require.ErrorAssertionFunc, text string) {
 	t.Helper()
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
-		var out string
-		out, err = runCommand(t, "status", "--endpoints="+m.URL())
+		out, err := runCommand(t, "status", "--endpoints="+m.URL())
 		require.Contains(c, strings.Join(strings.Fields(out), " "), text)
+		check(c, err, out)
 	}, patience, 500*time.Millisecond)
-	return err
 }
 
 // TestScrub: a member finds cold damage, and opens again in the same process. By then, its program
@@ -79,7 +78,7 @@ func TestScrub(t *testing.T) {
 	// The clients of the other members notice nothing.
 	stopLoad := l.load(t, connect(t, harness.ClientFiles{}, c.Members[1:]...), 10)
 	require.NoError(t, victim.AwaitLog(repairedLine))
-	awaitStatus(t, victim, "Check the disk and the memory")
+	awaitStatus(t, victim, require.NoError, "Check the disk and the memory")
 	stopLoad()
 	require.Zero(t, l.failures.Load())
 
@@ -114,14 +113,12 @@ func TestBesideTheLastRelease(t *testing.T) {
 	restartWith(0, "")
 
 	require.NoError(t, flipBit(findFiles(t, victim.DataDir).largestTable, rand.New(rand.NewPCG(1, 1))))
-	require.Error(t, awaitStatus(t, victim, "dolmen cluster replace m0"))
-	awaitStatus(t, victim, "Failure tolerance: 0")
+	awaitStatus(t, victim, require.Error, "dolmen cluster replace m0")
+	awaitStatus(t, victim, require.Error, "Failure tolerance: 0")
 
 	restartWith(1, "")
 	require.NoError(t, victim.AwaitLog(repairedLine))
-	require.Eventually(t, func() bool { // for a moment, the others miss the member that has restarted
-		return awaitStatus(t, victim, "Check the disk and the memory") == nil
-	}, patience, 500*time.Millisecond)
+	awaitStatus(t, victim, require.NoError, "Check the disk and the memory")
 
 	restartWith(0, released)
 	require.NoError(t, checkData(t.Context(), connect(t, harness.ClientFiles{}, victim), l.list()))
