@@ -14,7 +14,8 @@ import (
 type SitePage struct {
 	Role  site.Role `json:"role"` // site.Primary also for a cluster that is only followed
 	Since time.Time `json:"since,omitzero"`
-	// Fork is the last revision that both sites share after a disaster, or 0.
+	// Fork is the last revision that both sites share after a disaster, or 0. A drill has the same
+	// keys after its jump, and names that revision.
 	Fork int64 `json:"fork,omitempty"`
 	// Aside names the member and the file with the data from before "dolmen cluster follow".
 	Aside string `json:"aside,omitempty"`

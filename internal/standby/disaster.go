@@ -23,7 +23,7 @@ func (s *Site) takeOverAlone(ctx context.Context, r *site.Record, o protocol.Sit
 	switch {
 	case rewinds && r.BeforeDrill == nil:
 		return nil, refuse("this drill began without saving the data; to take back its writes, first run "+
-			"`dolmen undo --prefix '' --to %d`, and then use --drill-writes=keep", r.Fork)
+			"`dolmen undo --prefix '' --to %d`, and then use --drill-writes=keep", max(r.Fork, r.JumpedTo))
 	case rewinds && r.BeforeDrill.Member != s.MemberID:
 		redirect := s.plan("The data from before the drill is in %s.", r.BeforeDrill.Place)
 		redirect.Member = r.BeforeDrill.Member
@@ -79,13 +79,18 @@ func (s *Site) rewindAndPromote(ctx context.Context, r *site.Record) (*protocol.
 	return answer, nil
 }
 
+// chooseJump returns the revision at which a site goes on without its source. last is its own.
+func chooseJump(r *site.Record, last int64) int64 {
+	return last + reader.ChooseFileBump(last, max(r.Following.Mark.Revision, r.OtherRevision), time.Now())
+}
+
 // promoteAlone makes this site the primary, provided that it is at the revision. kept is a line for
 // the answer, or empty.
 func (s *Site) promoteAlone(
 	ctx context.Context, r *site.Record, revision int64, kept string,
 ) (*protocol.SiteAnswer, error) {
 	last := s.revision()
-	first := last + reader.ChooseFileBump(last, max(r.Following.Mark.Revision, r.OtherRevision), time.Now())
+	first := chooseJump(r, last)
 	err := s.update(ctx, tenure{number: r.Tenure}, revision, forcePromote(last, first))
 	if errors.Is(err, site.ErrOutdated) {
 		return nil, refuse("this site has just received changes, so the source may still run; run the command again")

@@ -17,8 +17,10 @@ import (
 )
 
 // beginDrill makes a standby writable, and changes nothing at its source. It first saves the data,
-// which is the only good copy if the source is lost during the drill. The history would not do,
-// because the drill's clients may compact it, and it lacks leases and users.
+// which is the only good copy if the source is lost during the drill.
+//
+// The revisions jump as after a disaster. Otherwise both sites would give the same numbers to
+// different changes, and a watch that resumes after the drill could miss events.
 func (s *Site) beginDrill(ctx context.Context, r *site.Record, o protocol.SiteOrder) (*protocol.SiteAnswer, error) {
 	switch at := phaseOf(r); {
 	case at == drill:
@@ -59,7 +61,9 @@ func (s *Site) beginDrill(ctx context.Context, r *site.Record, o protocol.SiteOr
 		saved.Stopped = r.Following.Stopped
 	}
 	// A revision may still arrive, so Fork is a lower bound.
-	step := beginDrill(s.revision(), s.State.Users().Revision(), saved)
+	fork := s.revision()
+	first := chooseJump(r, fork)
+	step := beginDrill(fork, first, s.State.Users().Revision(), saved)
 	if err := s.update(ctx, tenure{number: r.Tenure}, anyRevision, step); err != nil {
 		if errors.Is(err, site.ErrOutdated) {
 			s.removeSaved(saved)
@@ -68,6 +72,7 @@ func (s *Site) beginDrill(ctx context.Context, r *site.Record, o protocol.SiteOr
 	}
 
 	answer := s.done("This site is now in a drill. `dolmen cluster follow` ends it, and drops its writes.")
+	answer.Say("Its revisions have jumped from %d to %d, so watchers list again.", fork, first)
 	if saved != nil {
 		answer.Say("Until then, keep %s. A take-over after a disaster can return to it.", saved.Place)
 	}

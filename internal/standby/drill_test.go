@@ -15,8 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
 
-// TestWatchesAfterDrill: the source has used the drill's revisions for other changes. A watch that
-// has seen the drill's must not go on after them.
+// TestWatchesAfterDrill: a watch that has seen the drill's changes must not go on after them, however
+// many the source has made.
 func TestWatchesAfterDrill(t *testing.T) {
 	slowtest.Skip(t)
 	const drillWrites = 10
@@ -28,11 +28,13 @@ func TestWatchesAfterDrill(t *testing.T) {
 			watchAfter := func(revision int64) clientv3.WatchChan {
 				return b.logIn("root").Watch(b.ctx(), "k", clientv3.WithRev(revision+1))
 			}
-			open := watchAfter(fork)
+			list := func() int64 { return must(b.Get(b.ctx(), "k")).Header.Revision }
 
 			b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{IsDrill: true}, "in a drill")
+			seen := []int64{list()}
+			open := watchAfter(seen[0])
 			for range drillWrites {
-				b.put("k", "drill")
+				seen = append(seen, b.put("k", "drill"))
 				require.Len(t, (<-open).Events, 1)
 			}
 			for range sourceWrites {
@@ -41,17 +43,17 @@ func TestWatchesAfterDrill(t *testing.T) {
 			b.obeys(protocol.SiteFollow, protocol.SiteOrder{}, "")
 			b.awaitEqual(a)
 
-			require.ErrorIs(t, new(<-open).Err(), rpctypes.ErrCompacted)
-			if sourceWrites != drillWrites { // a client that was not connected at the end of the drill
-				require.ErrorIs(t, new(<-watchAfter(fork+drillWrites)).Err(), rpctypes.ErrCompacted)
-			}
-
 			// Watches from before the drill, and from after a new list, get everything.
 			require.Len(t, (<-watchAfter(fork)).Events, sourceWrites)
-			afterList := watchAfter(must(b.Get(b.ctx(), "k")).Header.Revision)
-			a.put("k", "next")
+			afterList := watchAfter(list())
+			last := a.put("k", "next")
 			b.awaitEqual(a)
 			require.Len(t, (<-afterList).Events, 1)
+
+			require.ErrorIs(t, new(<-open).Err(), rpctypes.ErrCompacted)
+			for _, revision := range seen { // clients that were not connected at the end of the drill
+				require.Equal(t, last, (<-watchAfter(revision)).CompactRevision, "after %d", revision)
+			}
 		})
 	}
 }

@@ -105,7 +105,7 @@ func (s *Site) planFollow(r *site.Record, source site.Address, p *position) *pro
 		"saves them as a snapshot in its data directory.", s.revision())
 	if p.Record.JumpedTo <= s.revision() {
 		plan.Say(
-			"Restart the clients of this site afterwards, because the source may use its revisions for other changes.")
+			"Restart the clients of this site afterwards, because the revisions that they have seen are then void.")
 	}
 	if plan.Role == site.Primary {
 		plan.IsDangerous = true

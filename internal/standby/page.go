@@ -46,6 +46,9 @@ func (s *Site) Page() *protocol.SitePage {
 		EtcdPassedFork: r.Role == site.Primary && r.Deleted.Through > r.Fork,
 		Opening:        s.opening(r),
 	}
+	if r.Role == site.Drill && r.BeforeDrill != nil && r.BeforeDrill.Stopped == "" {
+		page.Fork = max(r.Fork, r.JumpedTo) // it has the same keys, and is not compacted
+	}
 	if !r.Exists() && len(page.Standbys) == 0 {
 		return nil
 	}

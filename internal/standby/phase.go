@@ -115,7 +115,7 @@ func follow(source site.Address, p *position) transition {
 	return transition{change: func(r *site.Record, now time.Time) {
 		var discarded site.Discarded
 		if r.Role == site.Drill {
-			discarded.Fork = r.Fork
+			discarded.First = r.JumpedTo
 		} else if r.Following.NeedsCopy { // the drill's data may still be here
 			discarded = r.Following.Discarded
 		}
@@ -136,8 +136,8 @@ func installCopy(p *position, replaced int64) transition {
 	return transition{from: from, change: func(r *site.Record, now time.Time) {
 		adoptPosition(r, p, now)
 		if r.Following.NeedsCopy {
-			if d := &r.Following.Discarded; d.Fork != 0 {
-				d.Last, d.Copied = replaced, p.Revision
+			if d := &r.Following.Discarded; d.First != 0 {
+				d.Last, r.OtherRevision = replaced, max(r.OtherRevision, replaced)
 			}
 			r.Lineage++
 			r.Fork, r.JumpedTo, r.BeforeDrill = 0, 0, nil
@@ -294,10 +294,9 @@ func resume(id string, epoch uint64) transition {
 	}
 }
 
-// beginDrill makes a standby writable. fork is one of its revisions, and saved is nil if it could
-// not save its data.
-// users is the auth revision of the site.
-func beginDrill(fork int64, users uint64, saved *site.SavedData) transition {
+// beginDrill makes a standby writable. fork is one of its revisions, and first is that to which
+// they jump. users is its auth revision. saved is nil if it could not save its data.
+func beginDrill(fork, first int64, users uint64, saved *site.SavedData) transition {
 	return transition{
 		from:     []phase{following, claiming, yielded, diverged},
 		requires: func(r *site.Record) bool { return !r.Following.NeedsCopy },
@@ -306,7 +305,7 @@ func beginDrill(fork int64, users uint64, saved *site.SavedData) transition {
 				r.Fork = fork
 			}
 			setRole(r, site.Drill, now)
-			r.BeforeDrill, r.Following.SourceUsers = saved, users
+			r.BeforeDrill, r.JumpedTo, r.Following.SourceUsers = saved, first, users
 		},
 	}
 }
@@ -334,7 +333,7 @@ func finishRewind(revision int64) transition {
 			saved := r.BeforeDrill
 			setRole(r, site.Standby, now)
 			r.Following.Stopped, r.Following.Mark.Time = saved.Stopped, saved.Time
-			r.BeforeDrill, r.OtherRevision = nil, max(r.OtherRevision, revision)
+			r.BeforeDrill, r.JumpedTo, r.OtherRevision = nil, 0, max(r.OtherRevision, revision)
 			r.Lineage++
 			if r.Follows() {
 				r.Fork = 0

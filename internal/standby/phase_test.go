@@ -82,7 +82,7 @@ func TestTransitions(t *testing.T) {
 		"resume another epoch": {resume("A", 2), ""},
 		"resume for another":   {resume("C", 1), ""},
 
-		"beginDrill":   {beginDrill(5, 1, nil), "following claiming yielded diverged>drill"},
+		"beginDrill":   {beginDrill(5, 1000, 1, nil), "following claiming yielded diverged>drill"},
 		"beginRewind":  {beginRewind(), "drill copying diverged>diverged"},
 		"finishRewind": {finishRewind(5), "diverged>following"},
 		"forcePromote": {forcePromote(5, 1000), withData + ">primary"},

@@ -274,8 +274,11 @@ func (s *Stream) nextLaggard() *watcher {
 // have no events for the watch.
 func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error) {
 	current, compactedRev := s.hub.history.Revisions()
-	if oldest := max(compactedRev, w.compactedAt); from < oldest {
-		r, ok = s.endCompacted(w, oldest)
+	if w.isVoid {
+		compactedRev = current
+	}
+	if w.isVoid || from < compactedRev {
+		r, ok = s.endCompacted(w, compactedRev)
 		return r, ok, nil
 	}
 

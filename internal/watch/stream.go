@@ -45,9 +45,9 @@ type CreateRequest struct {
 	// ProgressNotify requests periodic responses without events while there are no events.
 	ProgressNotify bool
 
-	// CompactedAt, if not 0, ends the watch as if a compaction at this revision had removed its
-	// start. It must be above StartRevision.
-	CompactedAt int64
+	// IsVoid says that StartRevision belongs to another history. The watch ends as if the store
+	// were compacted at its current revision.
+	IsVoid bool
 }
 
 // Response is a response to the client. Its events are shared and immutable.
@@ -280,7 +280,7 @@ func (s *Stream) Create(ctx context.Context, req CreateRequest) error {
 
 	w := &watcher{
 		stream: s, id: req.ID, span: span, startRevision: req.StartRevision,
-		prevKV: req.PrevKV, fragment: req.Fragment, notify: req.ProgressNotify, compactedAt: req.CompactedAt,
+		prevKV: req.PrevKV, fragment: req.Fragment, notify: req.ProgressNotify, isVoid: req.IsVoid,
 	}
 	if req.NoPut {
 		w.filter |= filterPut
@@ -371,7 +371,7 @@ func (s *Stream) registerWatcher(w *watcher, current int64) {
 
 	// A start revision of 0 means the revision after the current one.
 	startsInPast := w.startRevision != 0 && w.startRevision <= current
-	if startsInPast || w.compactedAt != 0 {
+	if startsInPast || w.isVoid {
 		s.mu.isReplaying = true
 		s.startCatchUp(w, w.startRevision)
 		return

@@ -52,11 +52,12 @@ type Record struct {
 	Lineage uint64 `json:"lineage"`
 
 	// Fork is the last revision that both sites share, or 0 if they have not diverged or it is
-	// unknown. JumpedTo is the revision at which this site went on after a disaster.
+	// unknown. JumpedTo is the revision at which this site went on after a disaster, or in a drill.
 	Fork     int64 `json:"fork,omitempty"`
 	JumpedTo int64 `json:"jumped_to,omitempty"`
 
-	// OtherRevision is a revision of the site that has fenced this one. A later jump must exceed it.
+	// OtherRevision is a revision of the site that has fenced this one, or of a discarded drill. A
+	// later jump must exceed it.
 	OtherRevision int64 `json:"other_revision,omitempty"`
 
 	// Flag is the last value of --standby-of that has set the endpoints of Other.
@@ -165,33 +166,17 @@ type Following struct {
 	SourceUsers uint64 `json:"source_users,omitempty"`
 }
 
-// Discarded describes revisions that clients have seen in a drill, and that a copy of the source
-// has replaced. The source uses the same numbers for other changes.
+// Discarded is the range of revisions that clients have seen in a drill, and that a copy of the
+// source has replaced. A drill begins with a jump, so the source is far below them.
 type Discarded struct {
-	// Fork is the last revision that the drill shares with the source, and Last is the drill's
-	// last.
-	Fork int64 `json:"fork"`
-	Last int64 `json:"last"`
-	// Copied is a revision that the copy has had from the beginning.
-	Copied int64 `json:"copied"`
+	First int64 `json:"first"`
+	Last  int64 `json:"last"`
 }
 
-// CompactedAt returns 0 if a watch may start at a revision, and otherwise the revision of the
-// compaction that its client is told. current is the site's revision.
-//
-// A watch that resumes after a revision of the drill would miss the source's changes up to there.
-// But a client that has read the copy resumes after a revision from Copied to current. While the
-// site has not passed Last, a new list would give it such a revision again, so it is not refused.
-func (d Discarded) CompactedAt(start, current int64) int64 {
-	switch seen := start - 1; {
-	case seen <= d.Fork || seen > d.Last:
-		return 0
-	case current > d.Last || seen > current:
-		return d.Last + 2
-	case seen < d.Copied:
-		return d.Copied + 1
-	}
-	return 0
+// Voids reports whether a watch with the start revision resumes one of the drill. It would wait for
+// that revision, and miss all changes up to there. current is the site's revision.
+func (d Discarded) Voids(start, current int64) bool {
+	return d.First <= start && start <= d.Last+1 && start > current+1
 }
 
 // Mark is a position that the source has had. A later position must continue it.

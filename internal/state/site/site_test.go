@@ -7,15 +7,20 @@ import (
 )
 
 func TestWatchResumesAfterDrill(t *testing.T) {
-	d := Discarded{Fork: 10, Last: 20, Copied: 15}
-	for name, test := range map[string]struct{ seen, current, compactedAt int64 }{
-		"before the drill":                {10, 30, 0},
-		"after the drill's last revision": {21, 30, 0},
-		"before the copy":                 {12, 17, 16},
-		"beyond the copy":                 {19, 17, 22},
-		"a client of the copy":            {17, 17, 0},
-		"the source has passed the drill": {17, 21, 22},
+	d := Discarded{First: 1000, Last: 1020}
+	for name, test := range map[string]struct {
+		start, current int64
+		isVoid         bool
+	}{
+		"a client of the copy":             {18, 17, false},
+		"a client of the source":           {25, 17, false},
+		"at the drill's first revision":    {1000, 17, true},
+		"after the drill's last revision":  {1021, 17, true},
+		"beyond the drill":                 {1022, 17, false},
+		"the source has reached the drill": {1011, 1010, false},
 	} {
-		require.Equal(t, test.compactedAt, d.CompactedAt(test.seen+1, test.current), name)
+		require.Equal(t, test.isVoid, d.Voids(test.start, test.current), name)
 	}
+
+	require.False(t, Discarded{}.Voids(5, 1), "without a drill")
 }
