@@ -105,6 +105,9 @@ type span struct {
 	unchangedUntil time.Time // the state at the end of the range is known to have been the newest one until then
 	isCut          bool      // objects that followed the range are missing
 
+	// endsAtJump is true if cutAtJumps has shortened the range. To.Index may then be too low.
+	endsAtJump bool
+
 	// next is the timeline with whose first segments joinSpans has extended the range, nil if there
 	// is none.
 	next *Timeline
@@ -229,7 +232,7 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 	// The wanted state cannot be restored. If the user allows it, plan for the last state before.
 	if choice.AllowMissing && nearest != nil {
 		end := Until{Index: nearest.To.Index}
-		if until.Revision != 0 && nearest.endsInUnknownRevision() {
+		if nearest.endsAtJump || until.Revision != 0 && nearest.endsInUnknownRevision() {
 			end = until // the last entries may pass the wanted revision
 		}
 		p, err := f.plan(nearest, end)
@@ -265,6 +268,9 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 			// this, because a wrong clock can make the times of A and B overlap.
 			if until.Revision != 0 || until.Index != 0 {
 				f.joinSpans()
+			}
+			if err := f.cutAtJumps(until); err != nil {
+				return nil, err
 			}
 			f.selectSpans(until)
 		}

@@ -170,6 +170,55 @@ func (c *Catalog) StandingOf(timeline string) Standing {
 	return standing
 }
 
+// cutAtJumps shortens each span whose site has jumped over the wanted revision, in a drill or a
+// take-over. The other site has given that number to another state. Error: foldError.
+func (f *finding) cutAtJumps(until Until) error {
+	if until.Revision == 0 {
+		return nil
+	}
+	if err := f.requireUnfolded(until); err != nil {
+		return err
+	}
+
+	for i := range f.spans {
+		if last, isSkipped := f.spans[i].findJumpOver(until); isSkipped {
+			s := &f.spans[i]
+			s.To, s.next, s.endsAtJump = last, nil, true
+		}
+	}
+	return nil
+}
+
+// findJumpOver returns the last known position before a jump over the wanted revision. Any other
+// entry adds at most one revision, so the names of two segments show a jump between them.
+func (s *span) findJumpOver(until Until) (last Position, isSkipped bool) {
+	if len(s.Sites) == 0 || until.IsBefore(s.From) {
+		return Position{}, false
+	}
+	last, next := s.From, Position{}
+	for _, segment := range s.Segments {
+		switch {
+		case segment.Revision == 0 || segment.Index <= last.Index || segment.Index > s.To.Index:
+		case !until.IsBefore(segment.Position):
+			last = segment.Position
+		case next.Index == 0:
+			next = segment.Position
+		}
+	}
+	if next.Index <= last.Index {
+		return Position{}, false
+	}
+
+	entries := int64(next.Index - last.Index)
+	highestBeforeJump, lowestAfterJump := last.Revision+entries, next.Revision-entries
+	for _, n := range s.Sites { // the segment may have revisions before the jump
+		if n.Fork <= highestBeforeJump {
+			last.Revision = max(last.Revision, n.Fork)
+		}
+	}
+	return last, last.Revision < until.Revision && until.Revision < lowestAfterJump
+}
+
 // refuseAbandoned returns an AmbiguousError if the user may not mean the span s that f has found.
 // That is so in three cases:
 //   - It lacks the last changes of an earlier timeline, see Cluster.FindAbandoned, and the user asks

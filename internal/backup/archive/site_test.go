@@ -54,3 +54,45 @@ func TestTwoSites(t *testing.T) {
 	_, err = c.Plan(when.When{}, Choice{Timeline: a})
 	require.NoError(t, err)
 }
+
+// TestRevisionInAJump: a standby has revisions up to 12, jumps to 5000 in a drill, and then follows
+// its source again from revision 20 on.
+func TestRevisionInAJump(t *testing.T) {
+	now := time.Date(2026, 12, 20, 14, 0, 0, 0, time.UTC)
+	later := now.Add(time.Minute)
+	drill, after := NewTimelineID(now, 1), NewTimelineID(later, 2)
+	names := []string{
+		Origin{Timeline: drill, Cluster: drill}.Name(), Origin{Timeline: after, Cluster: drill}.Name(),
+		Full{Timeline: drill, Position: Position{4, 2, 2, now}}.Name(),
+		Segment{Timeline: drill, First: 5, Position: Position{10, 2, 0, now}}.Name(), // its revision is unknown
+		Segment{Timeline: drill, First: 11, Position: Position{12, 2, 10, now}}.Name(),
+		Segment{Timeline: drill, First: 13, Position: Position{18, 2, 5003, now}}.Name(),
+		NewSiteNote(drill, &site.Record{ID: "b", Role: site.Drill, Version: 3, Fork: 12, Since: now}).Name(),
+		Full{Timeline: after, Position: Position{30, 2, 20, later}}.Name(),
+	}
+	c := &Catalog{}
+	for _, name := range slices.Sorted(slices.Values(names)) {
+		c.add(Object{Name: name})
+	}
+
+	for revision, timeline := range map[int64]string{5: drill, 9: drill, 12: drill, 5000: drill, 5003: drill, 20: after} {
+		p, err := c.Plan(when.When{Revision: revision}, Choice{})
+		require.NoError(t, err, revision)
+		require.Equal(t, timeline, p.Timeline, revision)
+	}
+
+	for revision, test := range map[int64]struct {
+		problem string
+		nearest int64
+	}{
+		13: {`around it are --at="revision 12" and --at="revision 20"`, 12},
+		21: {`that state is --at="revision 20"`, 20},
+	} {
+		_, err := c.Plan(when.When{Revision: revision}, Choice{})
+		require.ErrorContains(t, err, test.problem)
+
+		p, err := c.Plan(when.When{Revision: revision}, Choice{AllowMissing: true})
+		require.NoError(t, err)
+		require.Equal(t, test.nearest, p.End.Revision)
+	}
+}
