@@ -81,7 +81,8 @@ func (s *Site) rewindAndPromote(ctx context.Context, r *site.Record) (*protocol.
 
 // chooseJump returns the revision at which a site goes on without its source. last is its own.
 func chooseJump(r *site.Record, last int64) int64 {
-	return last + reader.ChooseFileBump(last, max(r.Following.Mark.Revision, r.OtherRevision), time.Now())
+	known := max(r.Following.Mark.Revision, r.OtherRevision, r.Discarded.Last)
+	return last + reader.ChooseFileBump(last, known, time.Now())
 }
 
 // promoteAlone makes this site the primary, provided that it is at the revision. kept is a line for

@@ -36,6 +36,7 @@ func (s *Site) beginDrill(ctx context.Context, r *site.Record, o protocol.SiteOr
 		plan := s.plan("This site stops following %v, and accepts writes of its own.", r.Other)
 		plan.Caution("The source goes on unchanged, but has no standby meanwhile. " +
 			"Keep its clients away from this site.")
+		plan.Say("As after a disaster, its revisions jump, and its history is compacted.")
 		if noRoom != nil {
 			plan.Say("Warning: the present data cannot be saved, for the case that the source is lost meanwhile: %v.",
 				noRoom)

@@ -58,6 +58,27 @@ func TestWatchesAfterDrill(t *testing.T) {
 	}
 }
 
+func TestDrillsAreRemembered(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	a := startCluster(t, 1)
+	b := startCluster(t, 1, a.asSource())
+	var seen []int64
+	for range 2 {
+		b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{IsDrill: true}, "in a drill")
+		seen = append(seen, b.put("k", "drill"))
+		b.obeys(protocol.SiteFollow, protocol.SiteOrder{}, "")
+		b.awaitEqual(a)
+	}
+
+	b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{}, "primary")
+
+	for _, revision := range seen {
+		resumed := <-b.Watch(b.ctx(), "k", clientv3.WithRev(revision+1))
+		require.ErrorIs(t, resumed.Err(), rpctypes.ErrCompacted, "after %d", revision)
+	}
+}
+
 // TestDrillFollowsUsers: what the source withdraws ends in the drill, whose own users stay.
 func TestDrillFollowsUsers(t *testing.T) {
 	slowtest.Skip(t)

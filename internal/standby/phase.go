@@ -113,16 +113,8 @@ func moveOther(endpoints []string, flag string) transition {
 // follow makes the site a standby that replaces its data by that of the source at p.
 func follow(source site.Address, p *position) transition {
 	return transition{change: func(r *site.Record, now time.Time) {
-		var discarded site.Discarded
-		if r.Role == site.Drill {
-			discarded.First = r.JumpedTo
-		} else if r.Following.NeedsCopy { // the drill's data may still be here
-			discarded = r.Following.Discarded
-		}
-
 		setRole(r, site.Standby, now)
 		r.Other, r.Siblings, r.Aside, r.Following.NeedsCopy = source, nil, "", true
-		r.Following.Discarded = discarded
 		if p.role() == site.Primary {
 			r.Epoch = max(p.Record.Epoch, r.Canceled)
 		}
@@ -136,8 +128,11 @@ func installCopy(p *position, replaced int64) transition {
 	return transition{from: from, change: func(r *site.Record, now time.Time) {
 		adoptPosition(r, p, now)
 		if r.Following.NeedsCopy {
-			if d := &r.Following.Discarded; d.First != 0 {
-				d.Last, r.OtherRevision = replaced, max(r.OtherRevision, replaced)
+			if d := &r.Discarded; r.JumpedTo > p.Revision {
+				if d.First <= p.Revision { // no earlier drill is above the source
+					d.First = r.JumpedTo
+				}
+				d.Last = max(d.Last, replaced)
 			}
 			r.Lineage++
 			r.Fork, r.JumpedTo, r.BeforeDrill = 0, 0, nil

@@ -56,9 +56,11 @@ type Record struct {
 	Fork     int64 `json:"fork,omitempty"`
 	JumpedTo int64 `json:"jumped_to,omitempty"`
 
-	// OtherRevision is a revision of the site that has fenced this one, or of a discarded drill. A
-	// later jump must exceed it.
+	// OtherRevision is a revision of the site that has fenced this one. A later jump must exceed it.
 	OtherRevision int64 `json:"other_revision,omitempty"`
+
+	// Discarded has the revisions of earlier drills. A later jump must exceed them too.
+	Discarded Discarded `json:"discarded,omitzero"`
 
 	// Flag is the last value of --standby-of that has set the endpoints of Other.
 	Flag string `json:"flag,omitempty"`
@@ -158,23 +160,20 @@ type Following struct {
 
 	Mark Mark `json:"mark,omitzero"`
 
-	// Discarded has the revisions of the last drill.
-	Discarded Discarded `json:"discarded,omitzero"`
-
 	// SourceUsers is set only in a drill. It is the last auth revision of the source whose changes
 	// the drill has taken over, or 0.
 	SourceUsers uint64 `json:"source_users,omitempty"`
 }
 
-// Discarded is the range of revisions that clients have seen in a drill, and that a copy of the
-// source has replaced. A drill begins with a jump, so the source is far below them.
+// Discarded is a range around the revisions that clients have seen after a jump, as in a drill, and
+// that a copy of the source has replaced. The source is far below them.
 type Discarded struct {
 	First int64 `json:"first"`
 	Last  int64 `json:"last"`
 }
 
-// Voids reports whether a watch with the start revision resumes one of the drill. It would wait for
-// that revision, and miss all changes up to there. current is the site's revision.
+// Voids reports whether a watch with the start revision resumes after a discarded one. It would wait
+// for that revision, and miss all changes up to there. current is the site's revision.
 func (d Discarded) Voids(start, current int64) bool {
 	return d.First <= start && start <= d.Last+1 && start > current+1
 }
