@@ -75,7 +75,8 @@ func TestRevisionInAJump(t *testing.T) {
 		c.add(Object{Name: name})
 	}
 
-	for revision, timeline := range map[int64]string{5: drill, 9: drill, 12: drill, 5000: drill, 5003: drill, 20: after} {
+	timelines := map[int64]string{5: drill, 9: drill, 12: drill, 5000: drill, 5003: drill, 20: after}
+	for revision, timeline := range timelines {
 		p, err := c.Plan(when.When{Revision: revision}, Choice{})
 		require.NoError(t, err, revision)
 		require.Equal(t, timeline, p.Timeline, revision)
