@@ -73,10 +73,10 @@ func (s *Site) beginDrill(ctx context.Context, r *site.Record, o protocol.SiteOr
 	}
 
 	answer := s.done("This site is now in a drill. `dolmen cluster follow` ends it, and drops its writes.")
-	answer.Say("Its revisions have jumped from %d to %d, so watchers list again.", fork, first)
 	if saved != nil {
 		answer.Say("Until then, keep %s. A take-over after a disaster can return to it.", saved.Place)
 	}
+	answer.Say("The revisions have jumped from %d to %d, so watchers list again.", fork, first)
 	return answer, nil
 }
 

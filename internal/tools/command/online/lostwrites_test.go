@@ -135,6 +135,7 @@ func TestLostWritesWithUsers(t *testing.T) {
 
 	b := startLoneSite(t, "--standby-of="+a.url, "--standby-user=root:secret")
 	b.run(command.StatusOK, "cluster take-over --drill --yes --user=root:secret")
-	require.Contains(t, b.run(command.StatusOK, "cluster lost-writes --user=root:secret"), "After revision 1,")
+	require.Regexp(t, `^After revision \d+, .* 0 deleted.\n$`,
+		b.run(command.StatusOK, "cluster lost-writes --user=root:secret"))
 	require.Contains(t, b.run(command.StatusFailed, "cluster lost-writes"), "--user")
 }

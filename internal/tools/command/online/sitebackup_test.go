@@ -88,7 +88,8 @@ func TestBackupOfDrill(t *testing.T) {
 	b.do(clientv3.OpPut("k", "trial"), clientv3.OpPut("k", "error"))
 	b.archiveNow()
 	require.Contains(t, b.run(command.StatusAmbiguous, fetch()), "a site in a drill, abandoned after revision 2")
-	b.do(clientv3.OpPut("k", "last"))
+	last, err := b.Put(t.Context(), "k", "last")
+	require.NoError(t, err)
 	require.Contains(t, b.run(ok, "cluster lost-writes"), "0 created, 1 changed")
 	during := time.Now().Format(time.RFC3339Nano)
 
@@ -99,7 +100,9 @@ func TestBackupOfDrill(t *testing.T) {
 	b.start()
 	require.NotEqual(t, drilled, b.archiveNow())
 	require.Regexp(t, `Wrote .* revision 3 `, b.run(ok, fetch()))
-	require.Regexp(t, `(?s)Wrote .* revision 5 .*Warning: .* drill`, b.run(ok, fetch()+" --at 5"))
+	require.Regexp(t, fmt.Sprintf(`(?s)Wrote .* revision %d .*Warning: .* drill`, last.Header.Revision),
+		b.run(ok, fmt.Sprint(fetch(), " --at ", last.Header.Revision)))
+	require.Contains(t, b.run(command.StatusFailed, fetch()+" --at 5"), "after the last state", "the drill has jumped")
 	require.NotContains(t, b.run(ok, "backup list "+dir), "Gap")
 	require.Contains(t, b.run(command.StatusFailed, "diff k --from "+during), "does not know the revision")
 }
