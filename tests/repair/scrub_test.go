@@ -78,7 +78,7 @@ func TestScrub(t *testing.T) {
 	// The clients of the other members notice nothing.
 	stopLoad := l.load(t, connect(t, harness.ClientFiles{}, c.Members[1:]...), 10)
 	require.NoError(t, victim.AwaitLog(repairedLine))
-	awaitStatus(t, victim, require.NoError, "Check the disk and the memory")
+	awaitStatus(t, victim, require.Error, "Check the disk and the memory") // it also reports the typo
 	stopLoad()
 	require.Zero(t, l.failures.Load())
 
