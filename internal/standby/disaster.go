@@ -23,7 +23,7 @@ func (s *Site) takeOverAlone(ctx context.Context, r *site.Record, o protocol.Sit
 	switch {
 	case rewinds && r.BeforeDrill == nil:
 		return nil, refuse("this drill began without saving the data; to take back its writes, first run "+
-			"`dolmen undo --prefix '' --to %d`, and then use --drill-writes=keep", max(r.Fork, r.JumpedTo))
+			"`dolmen undo --prefix '' --to %d`, and then use --drill-writes=keep", r.DrillStart())
 	case rewinds && r.BeforeDrill.Member != s.MemberID:
 		redirect := s.plan("The data from before the drill is in %s.", r.BeforeDrill.Place)
 		redirect.Member = r.BeforeDrill.Member
@@ -81,7 +81,7 @@ func (s *Site) rewindAndPromote(ctx context.Context, r *site.Record) (*protocol.
 
 // chooseJump returns the revision at which a site goes on without its source. last is its own.
 func chooseJump(r *site.Record, last int64) int64 {
-	known := max(r.Following.Mark.Revision, r.OtherRevision, r.Discarded.Last)
+	known := max(r.Following.Mark.Revision, r.OtherRevision)
 	return last + reader.ChooseFileBump(last, known, time.Now())
 }
 

@@ -16,6 +16,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
+// leastDrillJump keeps a drill far ahead of a source that has just jumped itself. By that distance,
+// the members of both sites recognize the revisions of the drill in a watch.
+const leastDrillJump = 1_000_000_000
+
 // beginDrill makes a standby writable, and changes nothing at its source. It first saves the data,
 // which is the only good copy if the source is lost during the drill.
 //
@@ -63,7 +67,7 @@ func (s *Site) beginDrill(ctx context.Context, r *site.Record, o protocol.SiteOr
 	}
 	// A revision may still arrive, so Fork is a lower bound.
 	fork := s.revision()
-	first := chooseJump(r, fork)
+	first := max(chooseJump(r, fork), fork+leastDrillJump)
 	step := beginDrill(fork, first, s.State.Users().Revision(), saved)
 	if err := s.update(ctx, tenure{number: r.Tenure}, anyRevision, step); err != nil {
 		if errors.Is(err, site.ErrOutdated) {

@@ -53,6 +53,8 @@ func TestWatchesAfterDrill(t *testing.T) {
 			require.ErrorIs(t, new(<-open).Err(), rpctypes.ErrCompacted)
 			for _, revision := range seen { // clients that were not connected at the end of the drill
 				require.Equal(t, last, (<-watchAfter(revision)).CompactRevision, "after %d", revision)
+				atSource := <-a.Watch(a.ctx(), "k", clientv3.WithRev(revision+1))
+				require.Equal(t, last, atSource.CompactRevision, "at the source, after %d", revision)
 			}
 		})
 	}
@@ -77,6 +79,25 @@ func TestDrillsAreRemembered(t *testing.T) {
 		resumed := <-b.Watch(b.ctx(), "k", clientv3.WithRev(revision+1))
 		require.ErrorIs(t, resumed.Err(), rpctypes.ErrCompacted, "after %d", revision)
 	}
+}
+
+// TestDrillSoonAfterFailover: the clock gives both jumps nearly the same revision.
+func TestDrillSoonAfterFailover(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	lost := startCluster(t, 1)
+	a := startCluster(t, 1, lost.asSource())
+	lost.stop()
+	a.obeys(protocol.SiteTakeOver, protocol.SiteOrder{AcceptsLoss: true}, "primary")
+	jumpedAt := time.Now().Unix()
+	b := startCluster(t, 1, a.asSource())
+	b.eventually(func(c *assert.CollectT) { assert.Greater(c, time.Now().Unix(), jumpedAt+1) })
+
+	b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{IsDrill: true}, "in a drill")
+	seen := b.put("k", "drill")
+
+	resumed := <-a.Watch(a.ctx(), "k", clientv3.WithRev(seen+1))
+	require.ErrorIs(t, resumed.Err(), rpctypes.ErrCompacted)
 }
 
 // TestDrillFollowsUsers: what the source withdraws ends in the drill, whose own users stay.

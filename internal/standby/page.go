@@ -47,7 +47,7 @@ func (s *Site) Page() *protocol.SitePage {
 		Opening:        s.opening(r),
 	}
 	if r.Role == site.Drill && r.BeforeDrill != nil && r.BeforeDrill.Stopped == "" {
-		page.Fork = max(r.Fork, r.JumpedTo) // it has the same keys, and is not compacted
+		page.Fork = r.DrillStart() // it has the same keys, and is not compacted
 	}
 	if !r.Exists() && len(page.Standbys) == 0 {
 		return nil

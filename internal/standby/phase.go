@@ -128,11 +128,8 @@ func installCopy(p *position, replaced int64) transition {
 	return transition{from: from, change: func(r *site.Record, now time.Time) {
 		adoptPosition(r, p, now)
 		if r.Following.NeedsCopy {
-			if d := &r.Discarded; r.JumpedTo > p.Revision {
-				if d.First <= p.Revision { // no earlier drill is above the source
-					d.First = r.JumpedTo
-				}
-				d.Last = max(d.Last, replaced)
+			if r.JumpedTo > p.Revision {
+				r.OtherRevision = max(r.OtherRevision, replaced)
 			}
 			r.Lineage++
 			r.Fork, r.JumpedTo, r.BeforeDrill = 0, 0, nil
@@ -356,7 +353,7 @@ func fenceSite(by site.Address, c claim) transition {
 		requires: func(r *site.Record) bool { return c.Epoch > r.Epoch },
 		change: func(r *site.Record, now time.Time) {
 			setRole(r, site.Fenced, now)
-			r.Other, r.Epoch, r.Fork, r.OtherRevision = by, c.Epoch, c.Fork, c.Revision
+			r.Other, r.Epoch, r.Fork, r.OtherRevision = by, c.Epoch, c.Fork, max(r.OtherRevision, c.Revision)
 		},
 	}
 }

@@ -44,10 +44,6 @@ type CreateRequest struct {
 
 	// ProgressNotify requests periodic responses without events while there are no events.
 	ProgressNotify bool
-
-	// IsVoid says that StartRevision belongs to another history. The watch ends as if the store
-	// were compacted at its current revision.
-	IsVoid bool
 }
 
 // Response is a response to the client. Its events are shared and immutable.
@@ -280,7 +276,7 @@ func (s *Stream) Create(ctx context.Context, req CreateRequest) error {
 
 	w := &watcher{
 		stream: s, id: req.ID, span: span, startRevision: req.StartRevision,
-		prevKV: req.PrevKV, fragment: req.Fragment, notify: req.ProgressNotify, isVoid: req.IsVoid,
+		prevKV: req.PrevKV, fragment: req.Fragment, notify: req.ProgressNotify,
 	}
 	if req.NoPut {
 		w.filter |= filterPut
@@ -371,6 +367,7 @@ func (s *Stream) registerWatcher(w *watcher, current int64) {
 
 	// A start revision of 0 means the revision after the current one.
 	startsInPast := w.startRevision != 0 && w.startRevision <= current
+	w.isVoid = isOfOtherHistory(w.startRevision, current)
 	if startsInPast || w.isVoid {
 		s.mu.isReplaying = true
 		s.startCatchUp(w, w.startRevision)

@@ -56,11 +56,9 @@ type Record struct {
 	Fork     int64 `json:"fork,omitempty"`
 	JumpedTo int64 `json:"jumped_to,omitempty"`
 
-	// OtherRevision is a revision of the site that has fenced this one. A later jump must exceed it.
+	// OtherRevision is a revision of the site that has fenced this one, or the last one of a discarded
+	// drill. A later jump must exceed it.
 	OtherRevision int64 `json:"other_revision,omitempty"`
-
-	// Discarded has the revisions of earlier drills. A later jump must exceed them too.
-	Discarded Discarded `json:"discarded,omitzero"`
 
 	// Flag is the last value of --standby-of that has set the endpoints of Other.
 	Flag string `json:"flag,omitempty"`
@@ -165,19 +163,6 @@ type Following struct {
 	SourceUsers uint64 `json:"source_users,omitempty"`
 }
 
-// Discarded is a range around the revisions that clients have seen after a jump, as in a drill, and
-// that a copy of the source has replaced. The source is far below them.
-type Discarded struct {
-	First int64 `json:"first"`
-	Last  int64 `json:"last"`
-}
-
-// Voids reports whether a watch with the start revision resumes after a discarded one. It would wait
-// for that revision, and miss all changes up to there. current is the site's revision.
-func (d Discarded) Voids(start, current int64) bool {
-	return d.First <= start && start <= d.Last+1 && start > current+1
-}
-
 // Mark is a position that the source has had. A later position must continue it.
 type Mark struct {
 	Time     time.Time `json:"time"`
@@ -203,6 +188,10 @@ func (r *Record) Follows() bool {
 func (r *Record) SharesLeases() bool {
 	return r.Role == Primary && len(r.Other.Endpoints) > 0 && r.Fork != 0 && r.JumpedTo <= r.Fork
 }
+
+// DrillStart returns the revision that has the keys with which a drill began. A drill that 1.5 has
+// begun has no jump.
+func (r *Record) DrillStart() int64 { return max(r.Fork, r.JumpedTo) }
 
 // RoleError rejects a request because of the site's role. The request has had no effect.
 type RoleError string

@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -134,8 +135,11 @@ func TestLostWritesWithUsers(t *testing.T) {
 	must(a.AuthEnable(t.Context()))
 
 	b := startLoneSite(t, "--standby-of="+a.url, "--standby-user=root:secret")
-	b.run(command.StatusOK, "cluster take-over --drill --yes --user=root:secret")
-	require.Regexp(t, `^After revision \d+, .* 0 deleted.\n$`,
+	began := b.run(command.StatusOK, "cluster take-over --drill --yes --user=root:secret")
+	jump := regexp.MustCompile(`jumped from \d+ to (\d+)`).FindStringSubmatch(began)
+	require.NotNil(t, jump, began)
+
+	require.Regexp(t, `^After revision `+jump[1]+`, .* 0 deleted.\n$`,
 		b.run(command.StatusOK, "cluster lost-writes --user=root:secret"))
 	require.Contains(t, b.run(command.StatusFailed, "cluster lost-writes"), "--user")
 }

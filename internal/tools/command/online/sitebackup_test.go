@@ -65,6 +65,10 @@ func TestBackupOfSites(t *testing.T) {
 	require.Contains(t, b.run(ok, "backup verify "+dir+scratch), "Point ID: "+timelineB)
 	require.Contains(t, b.run(command.StatusAmbiguous, "backup verify --at=latest "+dir+scratch), "(a primary site)")
 
+	// Only the lost site has had revision 6.
+	require.Contains(t, b.run(command.StatusFailed, "backup verify --at=6 --line="+timelineB+" "+dir+scratch),
+		"changes in between may be missing")
+
 	// The take-over has compacted all history, so these read the archive.
 	from := " --values --backup=" + dir + scratch
 	require.Regexp(t, `(?s)two.*three.*four.*five.*jumped`, b.run(ok, "history k --since 2"+from))
