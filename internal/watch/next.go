@@ -32,9 +32,7 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 		s.releaseReservation()
 		s.hasReservation = false
 
-		// Progress notifications may have to be queued if a watch has asked for them, or if some
-		// are due but did not fit into the queue earlier.
-		mayNeedProgress := len(s.mu.wantProgress) > 0 || len(s.mu.progressDue) > 0
+		mayNeedProgress := len(s.mu.wantProgress) > 0 || s.hasProgressDue()
 		if mayNeedProgress {
 			// queueProgress takes Hub.mu, which precedes Stream.mu in the lock order.
 			s.mu.Unlock()
@@ -70,6 +68,8 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 			s.dequeued = s.delay.joinResponses(s.dequeued) // the next iteration returns the first one
 		case s.delay.isPauseDue: // events were sent, and DelayEvents asks for a pause after them
 			s.pause(ctx)
+		case s.hasProgressDue(): // it became due after queueProgress
+			s.mu.Unlock()
 		default: // there is nothing to send
 			s.sleep(ctx)
 		}
@@ -187,7 +187,7 @@ func (s *Stream) trySendQueued() (done bool) {
 		s.mu.Lock()
 		// The hub leaves catch-ups, progress notifications and the end of the stream to Next.
 		lacksTimer := len(s.mu.wantProgress) > 0 && !s.awaitsTick
-		needsNext := s.mu.closed || len(s.mu.laggards) > 0 || lacksTimer || len(s.mu.progressDue) > 0
+		needsNext := s.mu.closed || len(s.mu.laggards) > 0 || lacksTimer || s.hasProgressDue()
 		if needsNext {
 			s.mu.isSleeping = false // a wake-up is pending: the caller wakes Next
 			s.mu.Unlock()
@@ -259,7 +259,7 @@ func (s *Stream) nextLaggard() *watcher {
 	for len(s.mu.laggards) > 0 && s.mu.laggards[0].state != lagging { // it was cancelled
 		s.mu.laggards = s.mu.laggards[1:]
 	}
-	if len(s.mu.laggards) == 0 || s.mu.laggards[0].barrier > s.mu.popped {
+	if len(s.mu.laggards) == 0 || s.mu.laggards[0].barrier > s.mu.popped || s.isOutdated() {
 		return nil
 	}
 	return s.mu.laggards[0]
@@ -340,9 +340,8 @@ func (s *Stream) collectResponse(c *collector, from, current int64) (r Response,
 	}
 	next = max(next, from) // the watcher never moves back, even if from is beyond current
 
-	hasEvents := len(c.events) > 0
-	isOpen := s.advanceLaggard(c.w, next, current, hasEvents)
-	if !isOpen || !hasEvents {
+	isOpen := s.advanceLaggard(c.w, next, current, c.events)
+	if !isOpen || len(c.events) == 0 {
 		return Response{}, false, nil
 	}
 
@@ -394,24 +393,24 @@ func (s *Stream) collectEvents(c *collector, from, to int64) error {
 // If the watcher has caught up, it becomes live: the hub serves it from then on. Otherwise it goes
 // to the end of the list of laggards.
 //
-// current is the revision that the store had before the events were read. hasResponse says that the
-// client gets a response with events, whose header has at most that revision. isOpen is false if
-// the watch was canceled or the stream was closed meanwhile.
-func (s *Stream) advanceLaggard(w *watcher, next, current int64, hasResponse bool) (isOpen bool) {
+// current is the revision that the store had before the events were read. If there are events, the
+// client gets them in a response whose header has at most that revision. isOpen is false if the
+// watch was canceled, or the stream was closed or became outdated meanwhile.
+func (s *Stream) advanceLaggard(w *watcher, next, current int64, events []Event) (isOpen bool) {
 	s.hub.mu.Lock()
 	defer s.hub.mu.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	if s.mu.closed || w.state != lagging {
+	if s.mu.closed || s.isOutdated() || w.state != lagging {
 		return false
 	}
 
 	w.nextRevision = next
-	if hasResponse {
+	if len(events) > 0 {
 		// The watch is not idle, and later progress responses must not have a lower revision than
 		// this response.
-		w.hadEvents = true
+		w.progress.noteEvents(events[len(events)-1].Main)
 		s.mu.minProgressRevision = max(s.mu.minProgressRevision, current)
 	}
 
@@ -433,6 +432,7 @@ func (s *Stream) advanceLaggard(w *watcher, next, current int64, hasResponse boo
 	w.state = live
 	s.hub.prev.updateState(w)
 	s.hub.mu.index.add(w)
+	s.listIfDue(w)
 	return true
 }
 

@@ -42,7 +42,8 @@ type CreateRequest struct {
 	// PrevKV and Fragment are copied to every response of the watch.
 	PrevKV, Fragment bool
 
-	// ProgressNotify requests periodic responses without events while there are no events.
+	// ProgressNotify requests responses without events while there are no events: periodic ones,
+	// and early ones (see Hub.NoteRead).
 	ProgressNotify bool
 }
 
@@ -79,8 +80,10 @@ type Stream struct {
 	hub      *Hub
 	limiter  Limiter       // may be nil
 	interval time.Duration // the time between progress notifications, including jitter
+	restarts int64         // Hub.restarts when the stream was opened
 
 	waitsForClient func() bool // from SetClientProbe; may be nil
+	connection     any         // from SetConnection; may be nil
 
 	controls chan struct{} // has an element for every queued control response
 	wake     chan struct{} // has an element if Next should look for responses
@@ -150,8 +153,15 @@ type Stream struct {
 		wantProgress   map[int64]*watcher // watchers that want progress notifications
 		progressDue    []*watcher         // watchers whose progress notification is due and not yet queued
 		nextTick       time.Time          // when the next progress notifications are due
+		directories    []*directoryWatch  // those of wantProgress that watch a directory
+
+		// wantedByAll is a revision that all of wantProgress must learn early, or 0.
+		wantedByAll int64
 	}
 }
+
+// isOutdated reports whether Hub.Restart has replaced the history of the stream's watches.
+func (s *Stream) isOutdated() bool { return s.restarts != s.hub.restarts.Load() }
 
 // queuedResponse is a response in the queue of a stream.
 type queuedResponse struct {
@@ -185,6 +195,7 @@ func (h *Hub) NewLimitedStream(limiter Limiter) *Stream {
 		hub:      h,
 		limiter:  limiter,
 		interval: interval,
+		restarts: h.restarts.Load(),
 		controls: make(chan struct{}, h.opts.QueueControls),
 		wake:     make(chan struct{}, 1),
 		done:     make(chan struct{}),
@@ -350,14 +361,14 @@ func (s *Stream) registerWatcher(w *watcher, current int64) {
 	// Later progress responses must not have a lower revision than the confirmation.
 	s.mu.minProgressRevision = max(s.mu.minProgressRevision, current)
 	if w.notify {
-		s.addNotify(w)
+		s.addNotify(w, current)
 	}
 	if w.prevKV {
 		h.prev.add(w)
 	}
 
 	// Record a watch that starts in the future. Until the hub reaches its start, the stream does
-	// not answer progress requests (see answerProgress).
+	// not answer progress requests (see reportProgress).
 	if w.startRevision > current {
 		if s.mu.futureWatchers == nil {
 			s.mu.futureWatchers = make(map[int64]*watcher)
@@ -500,7 +511,9 @@ func (s *Stream) removeWatcher(w *watcher) {
 	}
 	delete(s.mu.watchers, w.id)
 	delete(s.mu.futureWatchers, w.id)
-	delete(s.mu.wantProgress, w.id)
+	if w.notify {
+		s.removeNotify(w)
+	}
 }
 
 // closeChunk is how many watchers Close removes during one hold of the hub's lock.
@@ -549,7 +562,7 @@ func (s *Stream) Close() {
 // queue, it returns false, and the watcher will read them from the history. The caller must then
 // remove the watcher from the index. The locks of the hub and of the stream are held.
 func (s *Stream) queueEvents(w *watcher, rev int64, b *eventBatch) bool {
-	if s.mu.closed {
+	if s.mu.closed || s.isOutdated() {
 		// Close removes the watcher soon; until then nothing must be queued for it.
 		return true
 	}
@@ -564,7 +577,7 @@ func (s *Stream) queueEvents(w *watcher, rev int64, b *eventBatch) bool {
 	}
 
 	w.nextRevision = rev + 1
-	w.hadEvents = true
+	w.progress.noteEvents(rev)
 	s.mu.responses++
 	s.hub.stats.pending.Add(int64(len(b.events)))
 	s.appendResponse(queuedResponse{Response: w.newResponse(rev, b.events), bytes: b.bytes})
