@@ -39,6 +39,7 @@ type client struct {
 	watches  map[int64]*expectation
 	ended    []*expectation
 	progress int
+	notified int // progress notifications for single watches
 }
 
 // take receives the responses that the hub sends itself, and refuses some of them.
@@ -116,6 +117,13 @@ func (c *client) check(r Response) error {
 		return nil
 	case w.lost != 0:
 		return fmt.Errorf("watch %d: response after its end: %s", r.WatchID, format(r))
+	case len(r.Events) == 0 && w.req.ProgressNotify:
+		if r.Revision < w.header {
+			return fmt.Errorf("watch %d: notification at %d after a header with %d", r.WatchID, r.Revision, w.header)
+		}
+		c.notified++
+		w.header, w.covered = r.Revision, r.Revision
+		return nil
 	case len(r.Events) == 0:
 		return fmt.Errorf("watch %d: empty response", r.WatchID)
 	case r.Events[0].Main <= w.covered:
@@ -164,6 +172,9 @@ func write(rnd *rand.Rand, h *history, hub *Hub, revisions int) (all []Event) {
 			var changes []string
 			for range 1 + rnd.IntN(3) {
 				key := fmt.Sprintf("k%d", rnd.IntN(12))
+				if rnd.IntN(5) == 0 {
+					key = fmt.Sprintf("d%d/k", rnd.IntN(3))
+				}
 				if rnd.IntN(4) == 0 {
 					changes = append(changes, "-"+key)
 				} else {
@@ -193,12 +204,15 @@ func (c *client) churn(rnd *rand.Rand, h *history, steps int) error {
 	ctx := context.Background()
 	for range steps {
 		var err error
-		switch rnd.IntN(10) {
+		switch rnd.IntN(14) {
 		case 0, 1, 2, 3, 4:
 			req := CreateRequest{
 				Key: fmt.Appendf(nil, "k%d", rnd.IntN(12)), NoPut: rnd.IntN(8) == 0, NoDelete: rnd.IntN(8) == 0,
 			}
-			switch rnd.IntN(3) {
+			req.ProgressNotify = rnd.IntN(3) > 0
+			switch n := rnd.IntN(6); n {
+			case 3, 4, 5:
+				req.Key, req.End = fmt.Appendf(nil, "d%d/", n-3), fmt.Appendf(nil, "d%d0", n-3)
 			case 0:
 				req.Key, req.End = []byte("k"), []byte("l")
 			case 1:
@@ -227,6 +241,8 @@ func (c *client) churn(rnd *rand.Rand, h *history, steps int) error {
 			err = c.stream.Cancel(ctx, id)
 		case 7:
 			err = c.stream.RequestProgress(ctx)
+		case 8, 9, 10, 11:
+			c.stream.hub.NoteRead(c, fmt.Appendf(nil, "d%d", rnd.IntN(3)))
 		default:
 			time.Sleep(time.Duration(rnd.IntN(1500)) * time.Microsecond)
 		}
@@ -269,6 +285,7 @@ func testAgainstModel(t *testing.T, seed uint64) {
 	var readers, churners sync.WaitGroup
 	for i := range 6 {
 		c := &client{stream: hub.NewStream(), watches: map[int64]*expectation{}, pause: []int{0, 0, 3, 20}[i%4]}
+		c.stream.SetConnection(c)
 		if i%2 == 0 {
 			c.stream.SetTrySend(c.take, func() {})
 		}
@@ -303,7 +320,7 @@ func testAgainstModel(t *testing.T, seed uint64) {
 	churners.Wait()
 	close(stopCompacting)
 	compacting.Wait()
-	time.Sleep(time.Hour) // the slowest reader is through, and everyone waits for more
+	time.Sleep(time.Minute) // the slowest reader is through, and everyone waits for more
 	synctest.Wait()
 	for _, c := range clients {
 		c.stream.Close()
@@ -325,6 +342,9 @@ func testAgainstModel(t *testing.T, seed uint64) {
 	}
 	if clients[0].direct+clients[2].direct+clients[4].direct == 0 {
 		t.Error("the hub sent nothing by itself")
+	}
+	if clients[0].notified == 0 {
+		t.Error("no watch was notified")
 	}
 	if given == 0 {
 		t.Error("no watch was given any event")

@@ -1,10 +1,13 @@
 package compat
 
 import (
+	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
+	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
@@ -267,6 +270,43 @@ func TestWatchProgress(t *testing.T) {
 			},
 		},
 	})
+}
+
+// TestEarlyProgress shows a difference: after a read of a watched directory's name, and after a
+// compaction, only Dolmen sends a progress notification. The events are the same.
+func TestEarlyProgress(t *testing.T) {
+	t.Parallel()
+	for _, kind := range slices.Compact([]harness.Kind{harness.Etcd, harness.SubjectKind()}) {
+		conn := harness.Start(t, kind, harness.Options{NoFsync: true}).Dial()
+		ctx, cancel := context.WithTimeout(t.Context(), startDeadline)
+		defer cancel()
+		w, err := pb.NewWatchClient(conn).Watch(ctx)
+		require.NoError(t, err)
+		req := &pb.WatchCreateRequest{Key: []byte("pods/"), RangeEnd: []byte("pods0"), ProgressNotify: true}
+		require.NoError(t, w.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: req}}))
+		expect := func(revision int64, events int) {
+			res, err := w.Recv()
+			require.NoError(t, err)
+			require.Equal(t, revision, res.Header.Revision, kind)
+			require.Len(t, res.Events, events, kind)
+		}
+		do := func(req proto.Message) {
+			_, err := invoke(ctx, conn, req)
+			require.NoError(t, err)
+		}
+		expect(1, 0)
+
+		for i, cause := range []proto.Message{get("pods", ""), &pb.CompactionRequest{Revision: 4}} {
+			revision := int64(2 + 2*i)
+			do(put("other", "1"))
+			do(cause)
+			if kind == harness.Dolmen {
+				expect(revision, 0)
+			}
+			do(put("pods/a", "1"))
+			expect(revision+1, 1)
+		}
+	}
 }
 
 // TestWatchFragments writes revisions around the size at which responses are split.

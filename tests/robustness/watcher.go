@@ -14,9 +14,16 @@ import (
 // reopenAfter is the pause before a watcher creates a new watch after a cancellation.
 const reopenAfter = 50 * time.Millisecond
 
+const (
+	// probeInterval is the pause between two reads that trigger a progress notification.
+	probeInterval = 20 * time.Millisecond
+	// resumeEvery says after how many progress notifications a watcher resumes in a new watch.
+	resumeEvery = 25
+)
+
 // watcher watches all keys, or those with a prefix, from the first revision on, through one member
 // or several. It checks that it receives each revision once, complete and in order, also after lost
-// connections.
+// connections, and when it resumes from a progress notification.
 type watcher struct {
 	name     string
 	prefix   string // "" = everything
@@ -58,6 +65,12 @@ func newWatcher(name, prefix string, etcd *clientv3.Client, j *journal, c *event
 
 // run watches until ctx ends.
 func (w *watcher) run(ctx context.Context) {
+	var probing sync.WaitGroup
+	defer probing.Wait()
+	if strings.HasSuffix(w.prefix, "/") {
+		probing.Go(func() { w.probe(ctx) })
+	}
+
 	for ctx.Err() == nil {
 		watching, cancel := context.WithCancel(ctx)
 		w.watch(watching)
@@ -66,7 +79,22 @@ func (w *watcher) run(ctx context.Context) {
 	}
 }
 
-// watch watches until the watch is cancelled.
+// probe does what kube-apiserver does for consistent reads, until ctx ends: it reads the name of the
+// watched directory, and requests progress every 100 ms. Both cause early progress notifications.
+func (w *watcher) probe(ctx context.Context) {
+	for n := 0; ctx.Err() == nil; n++ {
+		call, cancel := context.WithTimeout(ctx, requestTimeout)
+		if readsHere := n/50%2 == 0; readsHere { // otherwise the watch follows the revision
+			_, _ = w.etcd.Get(call, strings.TrimSuffix(w.prefix, "/"))
+		} else if n%5 == 0 {
+			_ = w.etcd.RequestProgress(clientv3.WithRequireLeader(call))
+		}
+		cancel()
+		sleepContext(ctx, probeInterval)
+	}
+}
+
+// watch watches until the watch is cancelled, or has had resumeEvery progress notifications.
 func (w *watcher) watch(ctx context.Context) {
 	options := []clientv3.OpOption{clientv3.WithRev(w.next.Load()), clientv3.WithProgressNotify()}
 	key := w.prefix
@@ -79,6 +107,7 @@ func (w *watcher) watch(ctx context.Context) {
 	if w.keepsChanges() {
 		options = append(options, clientv3.WithPrevKV())
 	}
+	notified := 0
 	for resp := range w.etcd.Watch(clientv3.WithRequireLeader(ctx), key, options...) {
 		if err := resp.Err(); err != nil {
 			if resp.CompactRevision > 0 && w.sharesStore {
@@ -89,6 +118,11 @@ func (w *watcher) watch(ctx context.Context) {
 			return
 		}
 		w.recordEvents(resp)
+		if resp.IsProgressNotify() {
+			if notified++; notified == resumeEvery {
+				return
+			}
+		}
 	}
 }
 

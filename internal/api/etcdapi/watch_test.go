@@ -20,6 +20,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
@@ -72,6 +73,79 @@ func TestWatch(t *testing.T) {
 	sendAll(t, s, `create_request:{key:"a" start_revision:2}`)
 	expectWatch(t, s, &pb.WatchResponse{Header: f.header(4), WatchId: 1, Created: true})
 	expectWatch(t, s, &pb.WatchResponse{Header: f.header(0), WatchId: 1, Canceled: true, CompactRevision: 4})
+}
+
+// TestProbe: only a linearizable read of the missing key with a watched directory's name triggers a
+// progress notification.
+func TestProbe(t *testing.T) {
+	f := newFixture(t)
+	s, err := f.watch.Watch(f.ctx)
+	require.NoError(t, err)
+	sendAll(t, s, `create_request:{key:"pods/" range_end:"pods0" progress_notify:true}`)
+	expectWatch(t, s, &pb.WatchResponse{Header: f.header(1), Created: true})
+
+	for _, c := range []struct {
+		written, read string
+		isProbe       bool
+	}{
+		{"other", `key:"pods"`, true},
+		{"other", `key:"pods" serializable:true`, false},
+		{"other", `key:"pods" range_end:"pods0"`, false},
+		{"other", `key:"nodes"`, false},
+		{"pods", `key:"pods"`, false},
+	} {
+		rev := f.put(c.written, "1")
+		_, err := f.kv.Range(f.ctx, parse(t, &pb.RangeRequest{}, c.read))
+		require.NoError(t, err)
+		if c.isProbe {
+			expectWatch(t, s, &pb.WatchResponse{Header: f.header(rev)})
+		}
+
+		// Any other notification would come before the second of these responses.
+		sendAll(t, s, `create_request:{key:"a" watch_id:9}`)
+		expectWatch(t, s, &pb.WatchResponse{Header: f.header(rev), WatchId: 9, Created: true})
+		sendAll(t, s, `cancel_request:{watch_id:9}`)
+		expectWatch(t, s, &pb.WatchResponse{Header: f.header(rev), WatchId: 9, Canceled: true})
+	}
+}
+
+// aheadExecutor is a Forwarder of a member that lags. Another member answers all reads, at the
+// revision 100.
+type aheadExecutor struct{ Forwarder }
+
+func (aheadExecutor) IsForwarding() bool         { return true }
+func (aheadExecutor) Following() context.Context { return context.Background() }
+
+func (aheadExecutor) Forward(context.Context, *request.ForwardedCall, func(int64) error,
+) (request.ForwardedResult, error) {
+	message, err := proto.Marshal(&pb.RangeResponse{Header: &pb.ResponseHeader{Revision: 100}})
+	return request.ForwardedResult{Message: message}, err
+}
+
+// TestForwardedProbe: a watch does not report the revision of another member's answer.
+func TestForwardedProbe(t *testing.T) {
+	var f *fixture
+	f = newFixture(t, grpc.UnaryInterceptor(
+		func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+			if _, isRead := req.(*pb.RangeRequest); isRead {
+				return f.services.forwardUnary(ctx, req, info, handler)
+			}
+			return handler(ctx, req)
+		}))
+	f.services.options.Forwarder = aheadExecutor{}
+	s, err := f.watch.Watch(f.ctx)
+	require.NoError(t, err)
+	sendAll(t, s, `create_request:{key:"pods/" range_end:"pods0" progress_notify:true}`)
+	expectWatch(t, s, &pb.WatchResponse{Header: f.header(1), Created: true})
+
+	probe, err := f.kv.Range(f.ctx, &pb.RangeRequest{Key: []byte("pods")})
+	require.NoError(t, err)
+	require.EqualValues(t, 100, probe.GetHeader().GetRevision())
+
+	f.put("pods/a", "1")
+	got, err := s.Recv()
+	require.NoError(t, err)
+	require.Len(t, got.GetEvents(), 1)
 }
 
 // TestWatchHalfClosed: a client that has closed its sending side still receives events.

@@ -168,14 +168,15 @@ func (w *world) reportViolation(checker, format string, args ...any) {
 const watcherCount = 3
 
 // watcher is a client that watches a range. When its member stops, it continues at another one from
-// its next revision. It checks that it gets every event of its range once and in order, as the
-// history has them.
+// the revision after its last event or progress response. It checks that it gets every event of its
+// range once and in order, as the history has them.
 type watcher struct {
 	*world
 	number  int
 	prefix  string
 	next    int64 // the lowest revision that it was not given
 	checked int   // index into the history of the first event that it may still be given
+	polls   int
 	at      *simMember
 	stream  *watch.Stream
 }
@@ -204,6 +205,7 @@ func (w *watcher) poll() {
 	if w.now < w.at.paused {
 		return
 	}
+	w.causeProgress()
 	for w.failure == nil && w.stream != nil {
 		r, err := w.stream.Next(&oneRound{reads: true})
 		switch {
@@ -214,6 +216,20 @@ func (w *watcher) poll() {
 			return
 		}
 		w.checkWatchResponse(r)
+	}
+}
+
+// causeProgress makes the member report progress in some of the polls. The watcher of all keys
+// requests it. The others read their directory, because their requests would make them follow the
+// revision by the real clock.
+func (w *watcher) causeProgress() {
+	if w.polls++; w.polls%3 != 0 {
+		return
+	}
+	if w.prefix != "" {
+		w.at.hub.NoteRead(w, []byte(w.prefix))
+	} else if err := w.stream.RequestProgress(context.Background()); err != nil {
+		w.reportViolation("failure", "%s refuses a progress request: %v", w.at.name, err)
 	}
 }
 
@@ -231,7 +247,8 @@ func (w *watcher) resumeWatch() {
 	}
 	w.at, w.stream = m, m.hub.NewStream()
 	m.streams[w] = true
-	req := watch.CreateRequest{Key: []byte(w.prefix), End: []byte{0}, StartRevision: w.next}
+	w.stream.SetConnection(w)
+	req := watch.CreateRequest{Key: []byte(w.prefix), End: []byte{0}, StartRevision: w.next, ProgressNotify: true}
 	if w.prefix != "" {
 		end := []byte(w.prefix)
 		end[len(end)-1]++
@@ -256,6 +273,8 @@ func (w *watcher) checkWatchResponse(r watch.Response) {
 		w.closeStream()
 	case r.Canceled:
 		w.reportViolation("watch", "watcher %d is refused: %s", w.number, r.Reason)
+	case !r.Created && len(r.Events) == 0:
+		w.checkProgress(r.Revision)
 	}
 	for i := range r.Events {
 		w.checkEvent(&r.Events[i])
@@ -264,6 +283,19 @@ func (w *watcher) checkWatchResponse(r watch.Response) {
 		w.tracef("watcher %d is given %d events up to %d by %s", w.number, n, r.Events[n-1].Main, w.at.name)
 		w.next = r.Events[n-1].Main + 1
 	}
+}
+
+// checkProgress checks that a progress response skips no event, and continues after its revision.
+func (w *watcher) checkProgress(revision int64) {
+	if e := w.nextExpected(); e != nil && e.Main <= revision {
+		w.reportViolation("watch", "watcher %d is told of revision %d before it is given %s of revision %d", w.number,
+			revision, e.Key, e.Main)
+	}
+	if revision < w.next-1 {
+		w.reportViolation("watch", "watcher %d is told of revision %d after %d", w.number, revision, w.next-1)
+	}
+	w.result.Notified++
+	w.next = revision + 1
 }
 
 // checkEvent checks that e is the next one of the range.

@@ -48,6 +48,7 @@ func TestSeeds(t *testing.T) {
 		require.GreaterOrEqual(t, r.Leaders, 1+3, "three changes")
 		require.GreaterOrEqual(t, r.Installs, 1)
 		require.Positive(t, r.Watched)
+		require.Positive(t, r.Notified)
 		for _, line := range r.Trace {
 			t.Log(line)
 		}
@@ -81,6 +82,7 @@ func (r *Result) add(s *Result) {
 	r.Crashes += s.Crashes
 	r.Changes += s.Changes
 	r.Watched += s.Watched
+	r.Notified += s.Notified
 	r.Expired += s.Expired
 	r.StallTransfers += s.StallTransfers
 	r.Forced += s.Forced
@@ -97,11 +99,11 @@ func (r *Result) add(s *Result) {
 func (r *Result) short() string {
 	return fmt.Sprintf(
 		"%d operations, %d of unknown outcome, %d lost with their leader, %d repeated, %d leaders, %d installs, %d catch-ups, %d early batches, %d crashes, %d membership changes, "+
-			"%d events watched, %d leases run out, %d hand-overs for a disk, %d members forced to be the only one, %d after an interruption, "+
+			"%d events watched, %d progress responses, %d leases run out, %d hand-overs for a disk, %d members forced to be the only one, %d after an interruption, "+
 			"%d clusters shrunk to one member, %d members without their data, %d outvoted, %d disks filled up, "+
 			"%d answers of a read replica, %v simulated",
 		r.Operations, r.Unknown, r.Lost, r.Repeated, r.Leaders, r.Installs, r.CatchUps, r.Early, r.Crashes,
-		r.Changes, r.Watched, r.Expired,
+		r.Changes, r.Watched, r.Notified, r.Expired,
 		r.StallTransfers, r.Forced, r.Interrupted, r.Shrunk, r.Wiped, r.Outvoted, r.Filled, r.AtReplica,
 		r.Time.Round(time.Second))
 }

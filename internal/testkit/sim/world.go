@@ -126,6 +126,7 @@ type Result struct {
 	Crashes        int
 	Changes        int // of the membership
 	Watched        int // events that watchers received
+	Notified       int // progress responses that watchers received
 	Expired        int // leases
 	StallTransfers int // begun because a leader's disk hung
 	Forced         int // members that were made the only one
