@@ -59,6 +59,7 @@ func (d *Directory) startProgress(log *wal.Log) error {
 	}
 	d.condition = Condition{Highest: d.condition.Highest} // the directory is no longer treated as a copy
 
+	d.cleaner.hold(d.logDir)
 	d.lookout.own = files.NewNeeded(d.Files)
 	d.lookout.own.Hold(d.memberDir)
 	d.lookout.log.Store(log)

@@ -110,6 +110,7 @@ type Directory struct {
 	pending atomic.Bool
 
 	lookout lookout
+	cleaner cleanerLocks
 
 	// mu guards format.
 	mu sync.Mutex
@@ -163,6 +164,9 @@ func Open(ctx context.Context, o Options) (*Directory, error) {
 
 	if err := d.waitForLock(ctx); err != nil {
 		return nil, err
+	}
+	if !o.WAL.Inline { // a simulation has no real directories
+		d.cleaner.hold(o.DataDir, d.memberDir)
 	}
 
 	// Find out how the last run has left the directory. This needs the lock, because the previous
@@ -240,6 +244,7 @@ func (d *Directory) Close() error {
 		d.progress.stop()
 	}
 	d.lookout.close()
+	d.cleaner.release()
 
 	return errors.Join(d.cancelConversion(), d.lock.Close())
 }
