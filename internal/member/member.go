@@ -116,6 +116,12 @@ type Peers interface {
 		ctx context.Context, leader membership.Member, id uint64, by auth.ForwardedCaller,
 	) ([]membership.Member, error)
 
+	// ChangeMembers asks the leader to add or remove a member, and returns all members after that.
+	// Errors: those of a rejected change, operations.ErrDeclined and operations.ErrUnanswered.
+	ChangeMembers(
+		ctx context.Context, leader membership.Member, c membership.Change, by auth.ForwardedCaller,
+	) ([]membership.Member, error)
+
 	// Renew asks the leader to renew up to maxForwarded leases, with the results of Lessor.Renew.
 	// w is this member's witness for them. Error: lease.ErrNotPrimary if the member does not lead.
 	Renew(ctx context.Context, leader membership.Member, ids []int64, w consensus.Witness) (ttls []int64, err error)

@@ -26,7 +26,7 @@ func TestReconfigureWhileBusy(t *testing.T) {
 	ended := make(chan error, 1)
 	go func() {
 		o := &operations.Operator{Config: cfg, Proposer: proposer}
-		_, err := o.Reconfigure(t.Context(), membership.Change{Kind: membership.RemoveNode, ID: 2})
+		_, err := o.Reconfigure(t.Context(), membership.Change{Kind: membership.UpdateNode, ID: 2})
 		ended <- err
 	}()
 

@@ -242,11 +242,7 @@ func (c *Client) Promote(
 	ctx context.Context, leader membership.Member, id uint64, by auth.ForwardedCaller,
 ) (members []membership.Member, err error) {
 	q := post(promotePath+strconv.FormatUint(id, 10), "", nil)
-	if by.Token != "" {
-		q.header.Set("Authorization", by.Token)
-	} else if by.User != "" {
-		q.header.Set(administratorHeader, base64.StdEncoding.EncodeToString([]byte(by.User)))
-	}
+	setAdministrator(q.header, by)
 
 	r, err := c.ask(ctx, leader.PeerURLs, q)
 	switch {
@@ -272,6 +268,15 @@ func (c *Client) Promote(
 		}
 	}
 	return nil, fmt.Errorf("member promote: unknown error(%.200s)", r.body)
+}
+
+// setAdministrator names the user in a request that is forwarded to the leader.
+func setAdministrator(header http.Header, by auth.ForwardedCaller) {
+	if by.Token != "" {
+		header.Set("Authorization", by.Token)
+	} else if by.User != "" {
+		header.Set(administratorHeader, base64.StdEncoding.EncodeToString([]byte(by.User)))
+	}
 }
 
 // administrator returns the user that has sent a request, which another member has forwarded. It

@@ -125,6 +125,7 @@ func peerRoutes() []guardedRoute {
 		{route: "POST /dolmen/files/copying", status: http.StatusBadRequest},
 		{route: "POST /dolmen/repair/ask", status: http.StatusBadRequest},
 		{route: "POST /dolmen/repair/turn", status: http.StatusBadRequest},
+		{route: "POST /dolmen/change-members", status: http.StatusBadRequest},  // see etcdapi.TestChangeMembers
 		{route: "POST /dolmen/forward", status: http.StatusMisdirectedRequest}, // see TestForwardedRights
 		{route: "POST /dolmen/join", status: http.StatusConflict, line: "/dolmen/join"},
 		{route: "POST /dolmen/join-replica", status: http.StatusConflict, line: "/dolmen/join"},

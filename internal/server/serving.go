@@ -85,6 +85,7 @@ func newServing(
 			Reader:            q.reader,
 			HeartbeatInterval: r.cfg.HeartbeatInterval,
 			Defragmenter:      r.storage.defragmenter,
+			Turn:              operations.NewTurn(),
 			Forwarder:         forwarder,
 			AskLearnerTerms:   settingsCheck.AskLearnerTerms,
 		},

@@ -297,6 +297,7 @@ func (l *auditLine) identifyCaller(ctx context.Context) {
 const (
 	joinMethod    = "/dolmen/join"
 	promoteMethod = "/members/promote"
+	changeMethod  = "/dolmen/change-members"
 )
 
 // AuditJoin calls join, which adds a machine at its own request, and writes the line of the
@@ -307,12 +308,16 @@ func (s *Services) AuditJoin(ctx context.Context, peerURL string, join func() er
 
 // AuditPromotion is AuditJoin for a promotion that another member has passed on.
 func (s *Services) AuditPromotion(ctx context.Context, by auth.ForwardedCaller, id uint64, promote func() error) error {
-	user := by.User
+	return s.auditPeerRequest(ctx, promoteMethod, &pb.MemberPromoteRequest{ID: id}, s.forwardedUser(by), promote)
+}
+
+// forwardedUser returns the name of a user for whom another member has passed on a request.
+func (s *Services) forwardedUser(by auth.ForwardedCaller) string {
 	if users := s.member.Users(); by.Token != "" && users.Enabled() {
 		who, _ := s.credentials.Tokens.Identify(by.Token, users.Revision(), time.Now()) // zero if it is invalid
-		user = who.User
+		return who.User
 	}
-	return s.auditPeerRequest(ctx, promoteMethod, &pb.MemberPromoteRequest{ID: id}, user, promote)
+	return by.User
 }
 
 // auditPeerRequest calls run, which executes the request req of another machine. If a rule selects

@@ -2,6 +2,8 @@ package etcdapi
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -11,6 +13,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/member/operations"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -56,11 +59,12 @@ func (s clusterServer) MemberAdd(ctx context.Context, r *pb.MemberAddRequest) (*
 	if err != nil {
 		return nil, rpctypes.ErrGRPCMemberBadURLs
 	}
-	if err := s.authorizeAdmin(ctx); err != nil {
+	by, err := s.forwardableAdmin(ctx)
+	if err != nil {
 		return nil, toStatus(err)
 	}
 
-	m, members, err := s.addMember(ctx, urls, r.GetIsLearner())
+	m, members, err := s.addMember(ctx, urls, r.GetIsLearner(), by)
 	if err != nil {
 		return nil, toStatus(err)
 	}
@@ -72,24 +76,21 @@ func (s clusterServer) MemberAdd(ctx context.Context, r *pb.MemberAddRequest) (*
 // addMember adds a member. It returns the new member and the resulting member list. After an error
 // the caller must ignore both.
 func (s clusterServer) addMember(
-	ctx context.Context, urls types.URLs, isLearner bool,
+	ctx context.Context, urls types.URLs, isLearner bool, by auth.ForwardedCaller,
 ) (m membership.Member, members []membership.Member, err error) {
 	// The new member has no name until it starts. Its ID is derived from the URLs and the time,
 	// without a cluster token, so that it differs from that of a removed member with these URLs.
 	now := time.Now()
 	const noName, noToken = "", ""
 	m = membership.NewMember(noName, urls.StringSlice(), noToken, isLearner, &now)
-	if err := s.checkQuorumRule(ctx, func(v *membership.View, self uint64) error {
-		return v.CheckAdd(m.IsLearner, self, s.operator.Connected)
-	}); err != nil {
-		return m, nil, err
-	}
 
 	change := membership.Change{Kind: membership.AddNode, ID: m.ID, Member: m}
 	if m.IsLearner {
 		change.Kind = membership.AddLearnerNode
 	}
-	members, err = s.operator.Reconfigure(ctx, change)
+	members, err = s.changeChecked(ctx, change, by, func(v *membership.View, self uint64) error {
+		return v.CheckAdd(m.IsLearner, self, s.operator.Connected)
+	})
 	return m, members, err
 }
 
@@ -109,7 +110,7 @@ func (s *Services) Join(ctx context.Context, r peers.JoinRequest) error {
 	if r.AsReplica {
 		return s.addReplica(ctx, urls)
 	}
-	_, _, err = clusterServer{Services: s}.addMember(ctx, urls, true)
+	_, _, err = clusterServer{Services: s}.addMember(ctx, urls, true, auth.ForwardedCaller{})
 	return err
 }
 
@@ -124,33 +125,71 @@ func (s *Services) members(ctx context.Context, linearizable bool) (*membership.
 	return v.Members, nil
 }
 
-// checkQuorumRule calls rule, which returns an error if a membership change could cost the cluster
-// its majority. self is the ID of this member. The operator can disable these rules with
-// --strict-reconfig-check=false.
-func (s clusterServer) checkQuorumRule(ctx context.Context, rule func(v *membership.View, self uint64) error) error {
-	if !s.options.StrictReconfig {
-		return nil
+// changeChecked makes a membership change unless rule returns an error, because the change could
+// cost the cluster its majority. self is the ID of this member. The operator can disable these
+// rules with --strict-reconfig-check=false.
+//
+// The first check uses the local view, so that a call without a majority is refused at once. It is
+// repeated if another change of the voters gets its turn first.
+func (s clusterServer) changeChecked(
+	ctx context.Context, c membership.Change, by auth.ForwardedCaller, rule func(v *membership.View, self uint64) error,
+) ([]membership.Member, error) {
+	for linearizable := localRead; ; linearizable = linearizableRead {
+		if s.options.StrictReconfig {
+			v, err := s.members(ctx, linearizable)
+			if err != nil {
+				return nil, err
+			}
+			if err := rule(v, s.member.Header().Member); err != nil {
+				return nil, err
+			}
+			c.CheckedVoters = membership.VoterIDs(v.Members())
+		}
+
+		if members, err := s.operator.ReconfigureAs(ctx, c, by); !errors.Is(err, membership.ErrOvertaken) {
+			return members, err
+		}
 	}
-	members, err := s.members(ctx, localRead)
-	if err != nil {
+}
+
+// ChangeMembers adds or removes a member on the leader, for another member, and audits that. The
+// sender needs a member's certificate, or the rights of an administrator. Otherwise the error is
+// operations.ErrDeclined.
+func (s *Services) ChangeMembers(ctx context.Context, r peers.ChangeRequest) (members []membership.Member, err error) {
+	var audited any = &pb.MemberAddRequest{PeerURLs: r.Member.PeerURLs, IsLearner: r.Member.IsLearner}
+	if r.Kind == membership.RemoveNode {
+		audited = &pb.MemberRemoveRequest{ID: r.ID}
+	}
+
+	isAdmitted := false
+	err = s.auditPeerRequest(ctx, changeMethod, audited, s.forwardedUser(r.By), func() (err error) {
+		if !r.IsVerified {
+			if err := s.authorizeForwarded(ctx, r.By); err != nil {
+				return err
+			}
+		}
+		isAdmitted = true
+		members, err = s.operator.ChangeInTurn(ctx, r.Change)
 		return err
+	})
+	if !isAdmitted {
+		return nil, fmt.Errorf("%w: %w", operations.ErrDeclined, err)
 	}
-	return rule(members, s.member.Header().Member)
+	return members, err
 }
 
 // MemberRemove implements pb.ClusterServer. It refuses a removal that could cost the cluster its
 // majority.
 func (s clusterServer) MemberRemove(ctx context.Context, r *pb.MemberRemoveRequest) (*pb.MemberRemoveResponse, error) {
-	if err := s.authorizeAdmin(ctx); err != nil {
-		return nil, toStatus(err)
-	}
-	if err := s.checkQuorumRule(ctx, func(v *membership.View, self uint64) error {
-		return v.CheckRemove(r.GetID(), self, s.operator.Connected)
-	}); err != nil {
+	by, err := s.forwardableAdmin(ctx)
+	if err != nil {
 		return nil, toStatus(err)
 	}
 
-	members, err := s.operator.Reconfigure(ctx, membership.Change{Kind: membership.RemoveNode, ID: r.GetID()})
+	removal := membership.Change{Kind: membership.RemoveNode, ID: r.GetID()}
+	members, err := s.changeChecked(ctx, removal, by, func(v *membership.View, self uint64) error {
+		return v.CheckRemove(r.GetID(), self, s.operator.Connected)
+	})
 	return &pb.MemberRemoveResponse{Header: s.responseHeader(noRevision), Members: protoMembers(members)}, toStatus(err)
 }
 
@@ -164,9 +203,9 @@ func (s clusterServer) MemberUpdate(ctx context.Context, r *pb.MemberUpdateReque
 		return nil, rpctypes.ErrGRPCMemberBadURLs
 	}
 
-	members, err := s.operator.Reconfigure(ctx, membership.Change{
+	members, err := s.operator.ReconfigureAs(ctx, membership.Change{
 		Kind: membership.UpdateNode, ID: r.GetID(), Member: membership.Member{ID: r.GetID(), PeerURLs: r.GetPeerURLs()},
-	})
+	}, auth.ForwardedCaller{})
 	return &pb.MemberUpdateResponse{Header: s.responseHeader(noRevision), Members: protoMembers(members)}, toStatus(err)
 }
 
@@ -183,28 +222,37 @@ func (s clusterServer) MemberPromote(
 // the leader. by says which administrator has made the request. A user name in by is trusted,
 // because the other member has verified it.
 func (s *Services) Promote(ctx context.Context, by auth.ForwardedCaller, id uint64) ([]membership.Member, error) {
-	var err error
-	if by.Token != "" {
-		err = s.authorizeAdmin(metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, by.Token)))
-	} else {
-		users := s.member.Users()
-		err = users.CheckAdmin(users.Identity(by.User))
-	}
-	if err != nil {
+	if err := s.authorizeForwarded(ctx, by); err != nil {
 		return nil, err
 	}
-
 	return clusterServer{Services: s}.promoteAs(ctx, by, id)
+}
+
+// authorizeForwarded returns an error unless another member has passed on a request for an
+// administrator.
+func (s *Services) authorizeForwarded(ctx context.Context, by auth.ForwardedCaller) error {
+	if by.Token != "" {
+		return s.authorizeAdmin(metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, by.Token)))
+	}
+	users := s.member.Users()
+	return users.CheckAdmin(users.Identity(by.User))
+}
+
+// forwardableAdmin returns the client of a call in the form for the leader, or an error unless the
+// client is an administrator.
+func (s clusterServer) forwardableAdmin(ctx context.Context) (auth.ForwardedCaller, error) {
+	who, err := s.adminCaller(ctx)
+	token, _ := rpc.Token(rpc.CallMetadataOf(ctx))
+	return auth.ForwardedCaller{Token: token, User: who.User}, err
 }
 
 // promote promotes a learner for a client of this member, which must be an administrator.
 func (s clusterServer) promote(ctx context.Context, id uint64) ([]membership.Member, error) {
-	who, err := s.adminCaller(ctx)
+	by, err := s.forwardableAdmin(ctx)
 	if err != nil {
 		return nil, err
 	}
-	token, _ := rpc.Token(rpc.CallMetadataOf(ctx))
-	return s.promoteAs(ctx, auth.ForwardedCaller{Token: token, User: who.User}, id)
+	return s.promoteAs(ctx, by, id)
 }
 
 // promoteAs promotes a learner if this member leads. Otherwise it forwards the request to the
@@ -246,18 +294,14 @@ func (s clusterServer) promoteReady(
 		return nil, rpctypes.ErrGRPCLearnerNotReady
 	}
 
-	keepsQuorum := func(v *membership.View, _ uint64) error { return v.CheckPromote() }
-	if err := s.checkQuorumRule(ctx, keepsQuorum); err != nil {
-		return nil, err
-	}
 	if err := s.checkSeal(ctx, id); err != nil {
 		return nil, err
 	}
 
 	// In raft, a learner is promoted by adding it again as a voter.
-	return s.operator.Reconfigure(ctx, membership.Change{
-		Kind: membership.AddNode, ID: id, Member: membership.Member{ID: id}, Promote: true,
-	})
+	promotion := membership.Change{Kind: membership.AddNode, ID: id, Member: membership.Member{ID: id}, Promote: true}
+	keepsQuorum := func(v *membership.View, _ uint64) error { return v.CheckPromote() }
+	return s.changeChecked(ctx, promotion, auth.ForwardedCaller{}, keepsQuorum)
 }
 
 func protoMember(m membership.Member) *pb.Member {

@@ -10,7 +10,10 @@ import (
 	"go.etcd.io/etcd/api/v3/membershippb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/grpc/metadata"
 
+	"github.com/dolmen-io/dolmen/internal/member/operations"
+	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -26,6 +29,16 @@ type fakeOperator struct {
 	foreign   error // of CheckAllDolmen
 	moved     uint64
 	defrags   int
+}
+
+func (o *fakeOperator) ReconfigureAs(
+	ctx context.Context, c membership.Change, _ auth.ForwardedCaller,
+) ([]membership.Member, error) {
+	return o.Reconfigure(ctx, c)
+}
+
+func (o *fakeOperator) ChangeInTurn(ctx context.Context, c membership.Change) ([]membership.Member, error) {
+	return o.Reconfigure(ctx, c)
 }
 
 func (o *fakeOperator) Reconfigure(_ context.Context, c membership.Change) ([]membership.Member, error) {
@@ -122,6 +135,33 @@ func TestMemberChanges(t *testing.T) {
 	f.member.readErr = request.ErrTimeout
 	_, err = c.MemberAdd(f.ctx, &pb.MemberAddRequest{PeerURLs: []string{"http://c:1"}})
 	requireStatus(t, rpctypes.ErrGRPCTimeout, err)
+}
+
+// TestChangeMembers: the leader makes a change for another member only if that has a member's
+// certificate, or an administrator's token.
+func TestChangeMembers(t *testing.T) {
+	s := newSecured(t)
+	s.bootstrap("self")
+	tokenOf := func(ctx context.Context) auth.ForwardedCaller {
+		md, _ := metadata.FromOutgoingContext(ctx)
+		return auth.ForwardedCaller{Token: md.Get(rpctypes.TokenFieldNameGRPC)[0]}
+	}
+	removal := membership.Change{Kind: membership.RemoveNode, ID: 9}
+
+	for name, c := range map[string]struct {
+		from peers.ChangeRequest
+		want error
+	}{
+		"no user":       {peers.ChangeRequest{}, operations.ErrDeclined},
+		"invalid token": {peers.ChangeRequest{By: auth.ForwardedCaller{Token: "x"}}, operations.ErrDeclined},
+		"other user":    {peers.ChangeRequest{By: tokenOf(s.u)}, operations.ErrDeclined},
+		"administrator": {peers.ChangeRequest{By: tokenOf(s.root)}, membership.ErrNotFound},
+		"certificate":   {peers.ChangeRequest{IsVerified: true}, membership.ErrNotFound},
+	} {
+		c.from.Change = removal
+		_, err := s.services.ChangeMembers(s.ctx, c.from)
+		require.ErrorIs(t, err, c.want, name)
+	}
 }
 
 func byIDs(a, b *pb.Member) []*pb.Member {

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -39,13 +40,14 @@ func (s *Services) addReplica(ctx context.Context, urls types.URLs) error {
 		if !m.HasRun() {
 			return nil // the machine has repeated its request
 		}
-		if _, err := s.operator.Reconfigure(ctx, membership.Change{Kind: membership.RemoveNode, ID: m.ID}); err != nil {
+		removal := membership.Change{Kind: membership.RemoveNode, ID: m.ID}
+		if _, err := s.operator.ReconfigureAs(ctx, removal, auth.ForwardedCaller{}); err != nil {
 			return err
 		}
 		addition.Rejoins = true
 	}
 
-	_, err = s.operator.Reconfigure(ctx, addition)
+	_, err = s.operator.ReconfigureAs(ctx, addition, auth.ForwardedCaller{})
 	return err
 }
 

@@ -33,6 +33,7 @@ type Operator struct {
 	Reader            *member.Reader
 	HeartbeatInterval time.Duration
 	Defragmenter      *member.Defragmenter
+	Turn              Turn
 
 	// Forwarder knows the faults of the other members, and their distances.
 	Forwarder *forwarding.Forwarder
@@ -47,13 +48,23 @@ func (o *Operator) Defragment() { o.Defragmenter.Start() }
 // steadyAfter is how long a connection must have been up to count for a quorum, as in etcd.
 const steadyAfter = 5 * time.Second
 
-// Reconfigure proposes a membership change and returns all members after it. It waits until both
-// the state and raft have applied the change on this member. An impossible change is rejected with
-// the errors of membership.Table.Check; other errors are those of Proposer.Propose.
+// Reconfigure is ReconfigureAs for a change that no client has requested.
+func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]membership.Member, error) {
+	return o.ReconfigureAs(ctx, c, auth.ForwardedCaller{})
+}
+
+// ReconfigureAs makes a membership change for the administrator by, and returns all members after
+// it. It waits until this member has applied the change. An impossible change is rejected with the
+// errors of membership.Table.Check; other errors are those of ChangeInTurn and Proposer.Propose.
+//
+// Additions and removals go to the leader, where they take turns with promotions. A promotion must
+// begin on the leader.
 //
 // It does not propose a learner that some member would reject, nor the promotion of a learner that
 // would then stop all writes.
-func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]membership.Member, error) {
+func (o *Operator) ReconfigureAs(
+	ctx context.Context, c membership.Change, by auth.ForwardedCaller,
+) ([]membership.Member, error) {
 	if ctx.Err() != nil {
 		return nil, o.Proposer.ContextError(ctx, time.Now(), member.NotTakenByRaft)
 	}
@@ -65,11 +76,30 @@ func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]memb
 	case c.Promote:
 		err = o.admitVoter(ctx, c.ID)
 	}
-	if err != nil {
-		return nil, err
-	}
 
-	res, err := o.Proposer.ProposeChange(ctx, c)
+	switch {
+	case err != nil:
+		return nil, err
+	case c.Kind == membership.UpdateNode: // it changes no vote, and may be what makes the leader reachable
+		return o.propose(ctx, c)
+	case c.Promote:
+		return o.ChangeInTurn(ctx, c)
+	}
+	return o.changeAtLeader(ctx, c, by)
+}
+
+// propose proposes a change from this member, without a turn.
+func (o *Operator) propose(ctx context.Context, c membership.Change) ([]membership.Member, error) {
+	const anyTerm = 0
+	res, err := o.Proposer.ProposeChange(ctx, c, anyTerm)
+	return o.finishChange(ctx, c, res, err)
+}
+
+// finishChange takes the results of Proposer.ProposeChange, and returns all members once raft has
+// applied the change too.
+func (o *Operator) finishChange(
+	ctx context.Context, c membership.Change, res request.Result, err error,
+) ([]membership.Member, error) {
 	if err != nil {
 		return nil, err
 	}

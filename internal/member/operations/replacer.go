@@ -97,6 +97,7 @@ func (r *Replacer) Run(ctx context.Context) error {
 func isUsualDuringReplacement(err error) bool {
 	return errors.Is(err, membership.ErrReplaced) ||
 		errors.Is(err, membership.ErrLearnerNotReady) ||
+		errors.Is(err, membership.ErrOvertaken) ||
 		errors.Is(err, membership.ErrNotLost)
 }
 
@@ -177,6 +178,7 @@ func (r *Replacer) changeMembers(
 		r.Logger.Info("replacing a lost member", zap.Stringer("lost-member-id", types.ID(task.Lost)),
 			zap.Stringer("changed-member-id", types.ID(next.ID)),
 			zap.Strings("peer-urls", next.Member.PeerURLs), zap.Bool("promotes", next.Promote))
+		next.CheckedVoters = membership.VoterIDs(members)
 		if members, err = r.Reconfigure(ctx, next); err != nil {
 			return err
 		}

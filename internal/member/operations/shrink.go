@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// shrinkProposalTimeout limits each proposal of a Shrinker. It is short, because raft silently
-	// drops a membership change while that of another member is in flight.
+	// shrinkProposalTimeout limits each proposal of a Shrinker. It is short, because a leader
+	// of another program silently drops a membership change while another one is in flight.
 	shrinkProposalTimeout = 2 * time.Second
 
 	// shrinkAnswerTimeout is how long a member has to prove that it works.
@@ -40,7 +40,8 @@ func (s *Shrinker) RemoveNext(ctx context.Context, leaves func(membership.Member
 
 	working := s.findWorking(ctx)
 	shrink := membership.Shrink{Leaves: leaves, Self: s.MemberID, Leader: s.Consensus.Status().Lead, Working: working}
-	next, err := shrink.Next(s.appliedMembers().Members())
+	members := s.appliedMembers().Members()
+	next, err := shrink.Next(members)
 	if err != nil {
 		return err
 	}
@@ -49,7 +50,9 @@ func (s *Shrinker) RemoveNext(ctx context.Context, leaves func(membership.Member
 		zap.Strings("peer-urls", next.OriginalPeerURLs()))
 	removing, cancel := context.WithTimeout(ctx, shrinkProposalTimeout)
 	defer cancel()
-	_, err = s.Reconfigure(removing, membership.Change{Kind: membership.RemoveNode, ID: next.ID})
+	_, err = s.Reconfigure(removing, membership.Change{
+		Kind: membership.RemoveNode, ID: next.ID, CheckedVoters: membership.VoterIDs(members),
+	})
 	return err
 }
 

@@ -221,6 +221,16 @@ type Change struct {
 	// Rejoins is true if a read replica takes the place that it had before it lost its data. Only
 	// the proposer knows it.
 	Rejoins bool
+
+	// CheckedVoters, if not nil, has the VoterIDs with which the change keeps the quorum. It is not
+	// in the log: the leader compares it before it proposes the change.
+	CheckedVoters []uint64
+}
+
+// Shows reports whether the view includes c, which adds or removes a member.
+func (v *View) Shows(c Change) bool {
+	_, found := v.Member(c.ID)
+	return v.Removed(c.ID) || (found && c.Kind != RemoveNode)
 }
 
 // changeContext is the JSON context of a change that adds or promotes a member.

@@ -15,6 +15,10 @@ var (
 
 	// ErrLastVoter says that a removal would leave a cluster without a voter.
 	ErrLastVoter = errors.New("membership: the only voter cannot be removed")
+
+	// ErrOvertaken says that the voters have changed since a change was checked. The caller must
+	// check it again.
+	ErrOvertaken = errors.New("membership: another change of the voters came first")
 )
 
 // ConnectionState is the state of the connection from this member to another one.
@@ -53,6 +57,16 @@ func (v *View) countConnected(self uint64, connection func(id uint64) Connection
 		}
 	}
 	return n
+}
+
+// VoterIDs returns the IDs of the voters among members, in their order.
+func VoterIDs(members []Member) (ids []uint64) {
+	for _, m := range members {
+		if !m.IsLearner {
+			ids = append(ids, m.ID)
+		}
+	}
+	return ids
 }
 
 // Quorum returns the size of a majority of the voters.
