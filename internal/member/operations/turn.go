@@ -71,6 +71,9 @@ func (o *Operator) ChangeInTurn(ctx context.Context, c membership.Change) ([]mem
 	}
 
 	res, err := o.Proposer.ProposeChange(ctx, c, term)
+	if errors.Is(err, consensus.ErrDropped) { // the next leader can make the change
+		return nil, consensus.ErrLeaderChanged
+	}
 	isUnsettled = err != nil
 	return o.finishChange(ctx, c, res, err)
 }
