@@ -81,7 +81,8 @@ func (h handler) serveChange(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	members, err := h.ChangeMembers(r.Context(), ChangeRequest{Change: c, By: administrator(r), IsVerified: isVerified(r)})
+	req := ChangeRequest{Change: c, By: administrator(r), IsVerified: isVerified(r)}
+	members, err := h.ChangeMembers(r.Context(), req)
 	if err == nil {
 		h.writeJSON(w, members)
 		return

@@ -19,7 +19,8 @@ import (
 func TestChangeMembers(t *testing.T) {
 	learner := membership.Member{ID: 7, PeerURLs: []string{"http://127.0.0.1:0"}, IsLearner: true}
 	addition := membership.Change{
-		Kind: membership.AddLearnerNode, ID: 7, Member: learner, MaxLearners: 2, CheckedVoters: []uint64{1 << 63, 1<<64 - 1},
+		Kind: membership.AddLearnerNode, ID: 7, Member: learner, MaxLearners: 2,
+		CheckedVoters: []uint64{1 << 63, 1<<64 - 1},
 	}
 	ask := func(h http.Handler, change membership.Change) ([]membership.Member, error) {
 		leader := httptest.NewServer(h)

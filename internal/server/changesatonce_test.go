@@ -18,8 +18,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
 
-// awaitSteady waits until the connections between all members count for the strict check. It returns
-// a client of each member.
+// awaitSteady waits until the connections between all members count for the strict check. It
+// returns a client of each member.
 func (f *fleet) awaitSteady() (clients []pb.ClusterClient) {
 	for i, m := range f.members {
 		for _, other := range f.members {
@@ -76,9 +76,11 @@ func TestChangesAtOnce(t *testing.T) {
 			if hasUsers {
 				conn := f.connect(0).ActiveConnection()
 				enableUsers(t, conn)
-				login, err := pb.NewAuthClient(conn).Authenticate(ctx, &pb.AuthenticateRequest{Name: "root", Password: "secret"})
+				login, err := pb.NewAuthClient(conn).Authenticate(ctx,
+					&pb.AuthenticateRequest{Name: "root", Password: "secret"})
 				require.NoError(t, err)
-				ctx, user = metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, login.Token), `"user":"root".*`
+				ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, login.Token)
+				user = `"user":"root".*`
 			}
 
 			require.Equal(t, 2, changeAtOnce(t, 6, func(i int) error {
@@ -116,7 +118,8 @@ func TestChangesAtOnce(t *testing.T) {
 		require.NoError(t, err)
 
 		require.Equal(t, 1, changeAtOnce(t, 2, func(i int) error {
-			_, err := clients[leader].MemberRemove(t.Context(), &pb.MemberRemoveRequest{ID: f.members[(leader+1+i)%3].id.Member})
+			follower := f.members[(leader+1+i)%3].id.Member
+			_, err := clients[leader].MemberRemove(t.Context(), &pb.MemberRemoveRequest{ID: follower})
 			return err
 		}))
 		f.put(leader, "k", "v")

@@ -2,7 +2,6 @@ package server
 
 import (
 	"context"
-	"sync"
 	"testing"
 	"time"
 
@@ -46,7 +45,8 @@ func TestChangesWaitForTheirTurn(t *testing.T) {
 	})
 
 	t.Run("a join", func(t *testing.T) {
-		_, err := follower.serving.operator.Reconfigure(t.Context(), membership.Change{Kind: membership.RemoveNode, ID: 7})
+		removal := membership.Change{Kind: membership.RemoveNode, ID: learner.ID}
+		_, err := follower.serving.operator.Reconfigure(t.Context(), removal)
 		require.NoError(t, err)
 		f.awaitSteady()
 
@@ -62,7 +62,8 @@ func TestChangesWaitForTheirTurn(t *testing.T) {
 	t.Run("a scale-down", func(t *testing.T) {
 		o := *follower.serving.operator
 		o.Peers = &changingLeader{Peers: o.Peers, before: func() {
-			_, err := leader.serving.operator.Reconfigure(t.Context(), addition(membership.AddNode, 9, "http://127.0.0.9:0"))
+			voter := addition(membership.AddNode, 9, "http://127.0.0.9:0")
+			_, err := leader.serving.operator.Reconfigure(t.Context(), voter)
 			require.NoError(t, err)
 		}}
 		leaves := func(m membership.Member) bool { return m.ID == third.id.Member }
@@ -152,7 +153,8 @@ func TestChangeAfterATimeout(t *testing.T) {
 	f.put(at, "k", "v")
 	f.require("k", "v")
 	o := f.members[at].serving.operator
-	first, second := addition(membership.AddNode, 7, "http://127.0.0.7:0"), addition(membership.AddNode, 8, "http://127.0.0.8:0")
+	first := addition(membership.AddNode, 7, "http://127.0.0.7:0")
+	second := addition(membership.AddNode, 8, "http://127.0.0.8:0")
 	second.CheckedVoters = membership.VoterIDs(f.members[at].appliedMembers())
 
 	gates[(at+1)%3].hang()
@@ -162,14 +164,17 @@ func TestChangeAfterATimeout(t *testing.T) {
 	_, err := o.Reconfigure(ctx, first)
 	require.ErrorIs(t, err, request.ErrTimeout)
 
-	var releasing sync.WaitGroup
-	defer releasing.Wait()
-	releasing.Go(func() {
-		<-time.After(200 * time.Millisecond) // long enough for the second change to pass a wrong check
-		gates[(at+1)%3].release()
-		gates[(at+2)%3].release()
-	})
-	_, err = o.Reconfigure(t.Context(), second)
+	// The disks return when the second change has made its first proposal.
+	ended := make(chan error, 1)
+	go func() {
+		_, err := o.Reconfigure(t.Context(), second)
+		ended <- err
+	}()
+	f.eventually(func() bool { return len(ended) > 0 || metric(t, f.members[at], "etcd_server_proposals_pending") > 0 },
+		"the second change proposes")
+	gates[(at+1)%3].release()
+	gates[(at+2)%3].release()
+	err = <-ended
 	if f.members[at].appliedMembers()[0].ID == first.ID { // a new leader may have dropped it
 		require.ErrorIs(t, err, membership.ErrOvertaken)
 	}

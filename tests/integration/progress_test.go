@@ -22,7 +22,8 @@ func checkEarlyProgress(t *testing.T, writer, reader *clientv3.Client, byRead bo
 	ctx, cancel := context.WithCancel(testContext(t))
 	defer cancel()
 	name := "/" + t.Name()
-	watch := reader.Watch(ctx, name+"/", clientv3.WithPrefix(), clientv3.WithProgressNotify(), clientv3.WithCreatedNotify())
+	watch := reader.Watch(ctx, name+"/", clientv3.WithPrefix(),
+		clientv3.WithProgressNotify(), clientv3.WithCreatedNotify())
 	require.True(t, (<-watch).Created)
 
 	for range 5 {

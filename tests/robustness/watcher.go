@@ -79,8 +79,8 @@ func (w *watcher) run(ctx context.Context) {
 	}
 }
 
-// probe does what kube-apiserver does for consistent reads, until ctx ends: it reads the name of the
-// watched directory, and requests progress every 100 ms. Both cause early progress notifications.
+// probe does what kube-apiserver does for consistent reads, until ctx ends: it reads the name of
+// the watched directory, and requests progress every 100 ms. Both cause early notifications.
 func (w *watcher) probe(ctx context.Context) {
 	for n := 0; ctx.Err() == nil; n++ {
 		call, cancel := context.WithTimeout(ctx, requestTimeout)

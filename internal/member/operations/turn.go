@@ -95,7 +95,8 @@ func (o *Operator) changeAtLeader(
 		switch {
 		case errors.Is(err, ErrUnanswered):
 			isUnknown = true
-			o.Logger.Debug("the leader did not change a member", zap.Stringer("member-id", types.ID(c.ID)), zap.Error(err))
+			o.Logger.Debug("the leader did not change a member", zap.Stringer("member-id", types.ID(c.ID)),
+				zap.Error(err))
 		case errors.Is(err, consensus.ErrLeaderChanged): // nothing was proposed
 		case err == nil || !isUnknown:
 			return members, err
