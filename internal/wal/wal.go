@@ -22,7 +22,8 @@
 // acknowledged, because the cluster could then lose committed writes.
 //
 // A starting member usually reads the log from the segment that has the entry of its last
-// checkpoint. It does not notice damage in the segments that it skips.
+// checkpoint. It does not notice damage in the segments that it skips. Log.Scrub finds damage in the
+// other segments while the log is open.
 package wal
 
 import (
@@ -157,7 +158,7 @@ func (r *Restored) Term(index uint64) (term uint64, found bool) {
 }
 
 // Log is an open raft log. It has no lock: its methods must be called one at a time, except
-// Committed, CheckFiles and IsGone.
+// those whose comments allow any goroutine.
 type Log struct {
 	dir      string
 	appender *appender
@@ -169,6 +170,9 @@ type Log struct {
 	// committed is the commit index of the last successful Append or Install, or the one that Open
 	// has read. Any goroutine may read it.
 	committed atomic.Uint64
+
+	// checkpointed is the index of the last successful Checkpoint.
+	checkpointed uint64
 
 	// failed is the error of the first failed write, and is never reset. The content on disk is
 	// unknown from then on.
@@ -398,7 +402,11 @@ func (l *Log) Checkpoint(index, term uint64, cs *raftpb.ConfState) error {
 	}
 	return l.write(fmt.Sprintf("record a checkpoint at index %d in", index), func() error {
 		l.raiseCommit(index)
-		return l.appender.writeCheckpoint(l.hs, &walpb.Snapshot{Index: &index, Term: &term, ConfState: cs})
+		err := l.appender.writeCheckpoint(l.hs, &walpb.Snapshot{Index: &index, Term: &term, ConfState: cs})
+		if err == nil {
+			l.checkpointed = index
+		}
+		return err
 	})
 }
 
@@ -428,6 +436,11 @@ func (l *Log) Install(index, term uint64, cs *raftpb.ConfState) error {
 // Release permits the deletion of segments that hold only entries at or below index. index must not
 // be above the last checkpoint. The segments are deleted in the background; see Options.MaxWALs.
 func (l *Log) Release(index uint64) error {
+	// The caller may want to keep entries for a member that lags, but damaged ones are of no use.
+	if isReplacing := l.appender.segments[0].seq < l.appender.wantedSeq.Load(); isReplacing {
+		index = max(index, l.checkpointed)
+	}
+
 	l.purger.noteSegments(l.appender.segments)
 	if err := l.appender.releaseSegments(index); err != nil {
 		return fmt.Errorf("release raft log %s up to index %d: %w", l.dir, index, err)
