@@ -61,9 +61,13 @@ type Options struct {
 	Files files.System
 
 	// Fatal is called once, from any goroutine, if the engine must stop because of an error, such
-	// as a failed flush or damaged data. From then on every call of the engine returns this error.
+	// as a failed flush. From then on every call of the engine returns this error.
 	// Fatal must end the process soon, and must not call the engine. It may be nil.
 	Fatal func(error)
+
+	// Damage lets a FileHolder go on after it has met a damaged table: only the read fails. If it is
+	// nil, and in other engines, damage stops the engine.
+	Damage DamageRecord
 
 	// Retain keeps obsolete files for programs that copy the directory while the engine runs.
 	// Copies detects such programs, and may be nil. See files.Retainer.
@@ -82,6 +86,16 @@ type Options struct {
 	// Copied says that the directory was copied while its engine was running. The engine opens in
 	// the newest state for which the copy has all files.
 	Copied bool
+}
+
+// DamageRecord keeps what is known about damage to engines, by their directories. Any goroutine may
+// use it, and it must not call an engine.
+type DamageRecord interface {
+	// ReportDamageIn is called for each read that meets damage.
+	ReportDamageIn(dir string, err error)
+
+	// HasDamageIn reports whether damage is known.
+	HasDamageIn(dir string) bool
 }
 
 // NewRetainer starts the retainer of an engine's obsolete files. remove removes one of them.

@@ -105,6 +105,7 @@ type Opener struct {
 	Free                  func() (int64, error)
 	Copies                *files.CopyDetector
 	AwaitLog              func() error
+	Damage                engine.DamageRecord // only for engines with a function fatal
 }
 
 // Check returns an error if the engine is unknown or is not part of this program.
@@ -151,8 +152,11 @@ func (o Opener) OpenCopy(name, path string, check func(engine.Engine) error, fat
 }
 
 func (o Opener) engineOptions(copied bool, fatal func(error)) engine.Options {
+	if fatal == nil {
+		o.Damage = nil
+	}
 	return engine.Options{
 		Logger: o.Logger, BlockCache: o.BlockCache, MemTables: o.MemTables, Files: o.Files, Free: o.Free,
-		Fatal: fatal, Retain: fatal != nil, Copies: o.Copies, Copied: copied, AwaitLog: o.AwaitLog,
+		Fatal: fatal, Retain: fatal != nil, Copies: o.Copies, Copied: copied, AwaitLog: o.AwaitLog, Damage: o.Damage,
 	}
 }

@@ -242,6 +242,13 @@ func (s *scheduler) releaseSlot() {
 	s.mu.running--
 }
 
+// isIdle reports whether no compaction runs.
+func (s *scheduler) isIdle() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.mu.running == 0
+}
+
 // isUrgent reports whether compactions must run without pauses although commits arrive. That is so
 // if Engine.Compact waits for them, or if they have fallen behind the writes.
 func (s *scheduler) isUrgent() bool {

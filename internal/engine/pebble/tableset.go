@@ -41,10 +41,9 @@ type table struct {
 	number      uint64
 	first, last []byte
 
-	opening  sync.Once
-	file     vfs.File // nil, like blocks, if the table was not opened
-	checksum block.ChecksumType
-	blocks   []blockRef
+	opening sync.Once
+	file    vfs.File // nil, like blocks, if the table was not opened
+	blocks  []blockRef
 }
 
 func (t *table) indexBytes() int64 {
@@ -127,7 +126,7 @@ func (e *Engine) openTable(t *table) {
 	if err != nil {
 		return
 	}
-	if t.checksum, t.blocks, err = e.readIndex(file); err != nil {
+	if t.blocks, err = e.readIndex(file); err != nil {
 		_ = file.Close() // nothing was written
 		return
 	}
@@ -135,19 +134,19 @@ func (e *Engine) openTable(t *table) {
 	set.indexBytes.Add(t.indexBytes())
 }
 
-// readIndex returns the data blocks of a table, and the kind of their checksums.
-func (e *Engine) readIndex(file vfs.File) (checksum block.ChecksumType, blocks []blockRef, err error) {
+// readIndex returns the data blocks of a table.
+func (e *Engine) readIndex(file vfs.File) (blocks []blockRef, err error) {
 	readable, err := sstable.NewSimpleReadable(file)
 	if err != nil {
-		return 0, nil, err
+		return nil, err
 	}
 	r, err := sstable.NewReader(e.ctx, readable, e.options.MakeReaderOptions()) // it holds only the file
 	if err != nil {
-		return 0, nil, err
+		return nil, err
 	}
 	layout, err := r.Layout()
 	if err != nil || !layout.Format.BlockColumnar() || len(layout.ValueBlock) > 0 {
-		return 0, nil, errors.Join(err, errors.ErrUnsupported)
+		return nil, errors.Join(err, errors.ErrUnsupported)
 	}
 
 	blocks = make([]blockRef, 0, len(layout.Data))
@@ -155,7 +154,7 @@ func (e *Engine) readIndex(file vfs.File) (checksum block.ChecksumType, blocks [
 	for _, handle := range layout.Index {
 		data, err := r.BlockReader().Read(e.ctx, block.NoReadEnv, nil, handle, 0, noMetadata)
 		if err != nil {
-			return 0, nil, err
+			return nil, err
 		}
 		var index colblk.IndexIter
 		_ = index.Init(e.options.Comparer, data.BlockData(), block.NoTransforms) // it cannot fail
@@ -167,5 +166,5 @@ func (e *Engine) readIndex(file vfs.File) (checksum block.ChecksumType, blocks [
 		}
 		data.Release()
 	}
-	return r.BlockReader().ChecksumType(), blocks, nil
+	return blocks, nil
 }

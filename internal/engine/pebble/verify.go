@@ -28,7 +28,7 @@ var readerOptions = sync.OnceValue(func() sstable.ReaderOptions {
 // VerifyTable is the engine.TableVerifier of this engine. Unlike Pebble's own check, it reads many
 // blocks at a time and decompresses no data.
 func VerifyTable(ctx context.Context, table io.ReaderAt, size int64, w io.Writer) error {
-	blocks, checksum, err := listBlocks(ctx, table, size)
+	blocks, err := listBlocks(ctx, table, size)
 	if err != nil {
 		return asDamage(err)
 	}
@@ -46,7 +46,7 @@ func VerifyTable(ctx context.Context, table io.ReaderAt, size int64, w io.Writer
 			return asDamage(err)
 		}
 		for _, b := range blocks[:n] {
-			if err := block.ValidateChecksum(checksum, buffer[b.Offset-offset:], b); err != nil {
+			if err := checkBlock(buffer[b.Offset-offset:endOf(b)-offset], int64(b.Offset)); err != nil {
 				return asDamage(err)
 			}
 		}
@@ -59,17 +59,17 @@ func VerifyTable(ctx context.Context, table io.ReaderAt, size int64, w io.Writer
 	return nil
 }
 
-// listBlocks returns all blocks of a table by their offsets, and the kind of their checksums. It
-// checks the footer and the indexes on the way.
-func listBlocks(ctx context.Context, table io.ReaderAt, size int64) ([]block.Handle, block.ChecksumType, error) {
+// listBlocks returns all blocks of a table by their offsets. It checks the footer and the indexes on
+// the way.
+func listBlocks(ctx context.Context, table io.ReaderAt, size int64) ([]block.Handle, error) {
 	r, err := sstable.NewReader(ctx, &readableTable{table, size}, readerOptions())
 	if err != nil {
-		return nil, 0, err
+		return nil, err
 	}
 	defer func() { _ = r.Close() }() // it holds only readableTable
 	layout, err := r.Layout()
 	if err != nil {
-		return nil, 0, err
+		return nil, err
 	}
 
 	blocks := slices.Concat(layout.Index, layout.ValueBlock, []block.Handle{
@@ -85,11 +85,11 @@ func listBlocks(ctx context.Context, table io.ReaderAt, size int64) ([]block.Han
 	var end uint64
 	for _, b := range blocks {
 		if b.Offset < end || max(b.Offset, b.Length, endOf(b)) > uint64(size) {
-			return nil, 0, fmt.Errorf("the block at offset %d is out of place", b.Offset)
+			return nil, fmt.Errorf("the block at offset %d is out of place", b.Offset)
 		}
 		end = endOf(b)
 	}
-	return blocks, r.BlockReader().ChecksumType(), nil
+	return blocks, nil
 }
 
 // endOf returns the offset after the trailer of a block.
