@@ -45,8 +45,8 @@
 # if the member restarts in the meantime.
 #max-wals: 5
 
-# Check the files of the pebble engine in the background, and replace a damaged engine by the files of another
-# voting member. Dolmen only.
+# Check the raft log and the files of the pebble engine in the background. Replace a damaged part of the log,
+# and replace a damaged engine by the files of another voting member. Dolmen only.
 #self-repair: true
 
 # Write and sync the raft log on a dedicated thread, which saves CPU time. Applies only on ext4 and XFS. Dolmen

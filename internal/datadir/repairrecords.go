@@ -60,9 +60,6 @@ type Damage struct {
 	// Engine is the Directory.EngineName of the damaged engine. A snapshot may have replaced it
 	// since.
 	Engine string `json:"engine"`
-
-	// HasFailed is true if the damage has stopped the engine, or has kept it from opening.
-	HasFailed bool `json:"failed,omitempty"`
 }
 
 // Exchange describes the fetched files that replace an engine.

@@ -1,7 +1,10 @@
 package diagnosis
 
 import (
+	"cmp"
+	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/base/units"
@@ -16,14 +19,14 @@ const repairedAge = 7 * 24 * time.Hour
 // files.
 const newSourceAge = time.Minute
 
-// damageProblems returns the problems of members with a damaged engine.
+// damageProblems returns the problems of members with a damaged engine or raft log.
 func damageProblems() []Problem {
 	const page = "damage.md"
 	return []Problem{{
 		Key: "damaged", Severity: Warning, Alert: "DolmenEngineDamaged", Page: "runbook.md#dolmenenginedamaged",
-		Sentence: "{member} has found damage in its engine",
-		Advice:   "It repairs itself from another member if it can. Check its disk and its memory",
-		found:    func(_ *Cluster, m *Member) bool { return m.repair().State != "" },
+		Sentence: "{member} has found damage in its files",
+		Advice:   "It repairs itself if it can. Check its disk and its memory",
+		found:    func(_ *Cluster, m *Member) bool { return m.repair().State != "" || m.hasDamagedLog() },
 		follows:  []condition{needsRescue, isLeftOver, lacksFilesAndCopy},
 		explain: func(c *Cluster, m *Member) Text {
 			t := explainDamage(c, m)
@@ -51,6 +54,8 @@ func (m *Member) repair() protocol.RepairPage {
 	}
 	return protocol.RepairPage{}
 }
+
+func (m *Member) hasDamagedLog() bool { return m.Faults()&membership.DamagedLog != 0 }
 
 func repairsAtStart(_ *Cluster, m *Member) bool { return m.Repair != nil }
 
@@ -83,8 +88,17 @@ func regainsQuorum(c *Cluster, _ *Member) bool {
 // explainDamage returns the text of "damaged".
 func explainDamage(c *Cluster, m *Member) Text {
 	repair := m.repair()
-	t := Text{Severity: severityIf(!c.HasQuorum(), Critical), reason: repair.Obstacle}
+	t := Text{
+		Severity: severityIf(!c.HasQuorum(), Critical), Sentence: "{member} has found damage in its engine",
+		reason: repair.Obstacle,
+	}
 
+	if m.hasDamagedLog() {
+		t.Sentence, t.reason = "{member} has found damage in its raft log, and could not start again", ""
+		t.Advice = "Do not stop it. It replaces the damaged part by itself while the cluster takes writes, " +
+			"and its disk has room. Check its disk and its memory"
+		return t
+	}
 	if isAboutToFetch(c, m) {
 		t.Advice = "Keep its data, and wait a minute. A voter that may give it a copy has only just started"
 		return t
@@ -107,13 +121,54 @@ func explainDamage(c *Cluster, m *Member) Text {
 		t.Advice = "Its disk has no room for a second copy of the data. Free some space, or enlarge the volume. " +
 			"It then repairs itself"
 	case protocol.RepairIsAlone:
-		t.Severity = Critical
-		t.Advice = "No other voter has the data, and the member stops when it reads the damaged part. " +
-			"Export the keys that it can still read, and restore a backup"
+		explainLoss(&t, m, "No other voter has the data. ")
 	default:
-		t.Advice, t.Command = adviseWithoutRepair(c, m)
+		if t.Advice, t.Command = adviseWithoutRepair(c, m); t.Advice == "" {
+			explainLoss(&t, m, "No voter is known to be sound, so keep all data directories. ")
+		}
 	}
 	return t
+}
+
+// explainLoss completes the text for damage that no member can repair. lead says why.
+func explainLoss(t *Text, m *Member, lead string) {
+	const rebuild = "save a snapshot, and restore it into an empty directory"
+	lost := m.repair().Lost
+	t.Severity, t.reason = Critical, cmp.Or(describeLost(lost), t.reason)
+
+	switch {
+	case m.Repair != nil: // it cannot start
+		t.Advice = lead + "Restore a backup"
+	case m.Metrics.Value("dolmen_backup_last_full_timestamp_seconds") > 0 && (lost == nil || lost.Keys > 0):
+		t.Advice = lead + "The continuous backup has the values. Stop the clients, wait until the backup has no lag, " +
+			"and restore it into an empty directory"
+	case lost == nil:
+		t.Advice = lead + "It serves all values that it can read, and is looking for the others. Run this again soon"
+	case lost.Keys > 0:
+		t.Advice = lead + "Overwrite or delete the keys whose values are lost. Then compact, " + rebuild
+	case lost.OldVersions > 0:
+		t.Advice, t.Command = lead+"Compact with this command. Then "+rebuild, "{ctl} compaction {revision}"
+	default:
+		t.Advice = lead + "To get rid of the damaged file, stop the clients, " + rebuild
+		t.Command = "{ctl} snapshot save rescued.db"
+	}
+}
+
+// describeLost names the keys whose values are lost. It returns "" if that is not known yet.
+func describeLost(lost *protocol.LostValues) string {
+	switch {
+	case lost == nil:
+		return ""
+	case lost.Keys == 0 && lost.OldVersions == 0:
+		return "no value is lost"
+	case lost.Keys == 0:
+		return "only old versions of keys are lost"
+	case len(lost.Names) == 0:
+		return fmt.Sprintf("lost values: %d; only an administrator sees their keys", lost.Keys)
+	case len(lost.Names) < lost.Keys:
+		return fmt.Sprintf("lost values: %d, among them those of %s", lost.Keys, strings.Join(lost.Names, ", "))
+	}
+	return fmt.Sprintf("lost values: %d, of %s", lost.Keys, strings.Join(lost.Names, ", "))
 }
 
 // adviseRepairRestart is for a member that may not restart itself.
@@ -127,7 +182,8 @@ func adviseRepairRestart(c *Cluster, m *Member) string {
 	return "Restart it. Writes pause meanwhile, because the other voters are no majority"
 }
 
-// adviseWithoutRepair is for a member that gets no copy, or takes none.
+// adviseWithoutRepair is for a member that gets no copy, or takes none. It has no advice if no
+// voter is sound.
 func adviseWithoutRepair(c *Cluster, m *Member) (advice, command string) {
 	lead := "It is not repaired, and its log says why. "
 	if m.repair().State == protocol.RepairLacksSource {
@@ -151,7 +207,7 @@ func adviseWithoutRepair(c *Cluster, m *Member) (advice, command string) {
 	case slices.ContainsFunc(voters, isMissing):
 		return lead + "Keep its data, and first start the voters that are down", ""
 	case !slices.ContainsFunc(voters, isSound):
-		return lead + "No voter is known to be sound. Keep all data directories, and restore a backup", ""
+		return "", ""
 	case m.IsReplica():
 		return lead + "Stop it, and " + rejoin, ""
 	case m.Listed.GetIsLearner():

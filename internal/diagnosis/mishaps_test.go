@@ -135,6 +135,12 @@ func dataMishaps() []change {
 	damage := func(state protocol.RepairState) func(*actor) {
 		return func(m *actor) { m.Page.Faults, m.Page.Repair = membership.Damaged, &protocol.RepairPage{State: state} }
 	}
+	lose := func(lost protocol.LostValues) func(*actor) {
+		return func(m *actor) {
+			damage(protocol.RepairIsAlone)(m)
+			m.Page.Repair.Lost = &lost
+		}
+	}
 	repairAtStart := func(repair protocol.RepairPage) func(*actor) {
 		return func(m *actor) { m.Error, m.Repair = Repairs, &repair }
 	}
@@ -146,6 +152,15 @@ func dataMishaps() []change {
 		{"damaged, cannot start", damage(protocol.RepairCannotStart)},
 		{"damaged, not repaired", damage(protocol.RepairRefused)},
 		{"damaged, alone", damage(protocol.RepairIsAlone)},
+		{"damaged, lost keys", lose(protocol.LostValues{Keys: 2, Names: []string{"/a", "/b"}})},
+		{"damaged, lost keys without names", lose(protocol.LostValues{Keys: 2})},
+		{"damaged, lost keys with a backup", func(m *actor) {
+			lose(protocol.LostValues{Keys: 2, Names: []string{"/a"}})(m)
+			m.set("dolmen_backup_last_full_timestamp_seconds", 1)
+		}},
+		{"damaged, lost versions", lose(protocol.LostValues{OldVersions: 1})},
+		{"damaged, nothing lost", lose(protocol.LostValues{})},
+		{"damaged log", func(m *actor) { m.Page.Faults = membership.DamagedLog }},
 		{"repairs at a start", repairAtStart(protocol.RepairPage{State: protocol.RepairRuns, Fetched: 1 << 30, Total: 4 << 30})},
 		{"lacks a source at a start", repairAtStart(protocol.RepairPage{State: protocol.RepairLacksSource})},
 		{"lacks a source that has just started", func(m *actor) {

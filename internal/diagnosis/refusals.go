@@ -64,6 +64,8 @@ func (c *Cluster) ObstacleToReturn(m *Member) string {
 		return "it cannot load one of its TLS files. Correct that first"
 	case m.hasInvalidConfig():
 		return "it cannot load its configuration file. Correct that first"
+	case m.hasDamagedLog():
+		return "its raft log is damaged. Wait until it has replaced the damaged part"
 	case m.hasOtherData():
 		return "its data differs from that of the majority. Replace it, and do not restart it"
 	case c.hasCorruptVoter():
@@ -73,10 +75,13 @@ func (c *Cluster) ObstacleToReturn(m *Member) string {
 	return ""
 }
 
-// MustKeepRunning reports whether a member works now, but its own certificate or configuration
-// would keep it from coming back. It is false for a member with another fault, whose stop may be
+// MustKeepRunning reports whether a member works now, but its own certificate, configuration or raft
+// log would keep it from coming back. It is false for a member with another fault, whose stop may be
 // the cure.
 func (c *Cluster) MustKeepRunning(m *Member) bool {
+	if m.hasDamagedLog() {
+		return true
+	}
 	faults := m.Faults() &^ membership.CertificateExpired
 	works := faults.Allow(membership.CountsForQuorum|membership.ServesClients) || m.LacksVote() && m.keepsUp()
 	refusers, _ := c.refusersOf(m)

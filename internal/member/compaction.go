@@ -227,7 +227,7 @@ func (r *remover) step() error {
 
 	// Keep the checksum if members can compare it. It is added before RemoveCompacted completes the
 	// compaction, so that every view that shows the finished compaction also has its checksum.
-	if isLastStep && r.job.HashComparable {
+	if isLastStep && r.job.isHashKept() {
 		r.state.AddCompactionHash(*r.hash) // stepDue has checked that r.hash is set
 	}
 
@@ -288,10 +288,13 @@ func (r *remover) finishCompaction(revision int64) {
 		zap.Int("number-of-keys-compacted", r.removedCount), zap.Uint32("hash", r.hash.Sum),
 		zap.Int64("current-db-size-bytes", max(diskBytes, liveBytes)),
 		zap.Int64("current-db-size-in-use-bytes", liveBytes))
-	if r.job.HashComparable {
+	switch {
+	case r.job.isHashKept():
 		r.lg.Info("storing new hash", zap.Uint32("hash", r.hash.Sum), zap.Int64("revision", r.hash.Revision),
 			zap.Int64("compact-revision", r.hash.Compacted))
-	} else {
+	case r.job.hasMetDamage.Load():
+		r.lg.Warn("the compaction has no checksum, because the engine is damaged", zap.Int64("compact-revision", revision))
+	default:
 		r.lg.Info("previous compaction was interrupted, skip storing compaction hash value",
 			zap.Int64("compact-revision", revision))
 	}
@@ -330,10 +333,16 @@ type hashJob struct {
 	// the hasher ignores an error in computing it.
 	abandoned atomic.Bool
 
+	// hasMetDamage is set before done receives a checksum without meaning.
+	hasMetDamage atomic.Bool
+
 	// debt is the number of revisions that the hasher must examine before its next pause, if it is
 	// positive; see remover.chargeWrites.
 	debt atomic.Int64
 }
+
+// isHashKept reports whether members may compare the checksum that done has received.
+func (j *hashJob) isHashKept() bool { return j.HashComparable && !j.hasMetDamage.Load() }
 
 func newHasher(s *state.State, p CompactionPace) *hasher {
 	return &hasher{state: s, pace: p, verified: time.Now(), jobs: make(chan *hashJob, 1)}
@@ -404,6 +413,11 @@ func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 
 		began := time.Now()
 		added, done, err := sum.AddRevisions(h.pace.Batch)
+		if errors.Is(err, engine.ErrCorrupt) {
+			job.hasMetDamage.Store(true)
+			job.done <- mvcc.Hash{}
+			return nil
+		}
 		if err != nil {
 			return err
 		}

@@ -37,6 +37,8 @@ type indexed struct {
 	path   string
 	logs   *observer.ObservedLogs
 	index  uint64
+
+	isDamaged atomic.Bool
 }
 
 func newIndexed(t *testing.T) *indexed {
@@ -45,7 +47,8 @@ func newIndexed(t *testing.T) *indexed {
 	t.Cleanup(func() { require.NoError(t, eng.Close()) })
 	core, logs := observer.New(zapcore.InfoLevel)
 	x := &indexed{t: t, eng: eng, path: filepath.Join(t.TempDir(), "engine.index"), logs: logs}
-	x.state, err = state.Open(eng, state.Config{MinTTL: 1, LoadOptions: mvcc.LoadOptions{MaxValueBytes: 300 << 10}})
+	o := mvcc.LoadOptions{MaxValueBytes: 300 << 10, IsDamaged: x.isDamaged.Load}
+	x.state, err = state.Open(eng, state.Config{MinTTL: 1, LoadOptions: o})
 	require.NoError(t, err)
 	a := &Applier{ApplierConfig: ApplierConfig{Config: Config{Logger: zap.New(core), State: x.state}, Engine: eng}}
 	x.keeper = NewKeyIndexWriter(a, files.OS(), func() string { return x.path }, 0)
@@ -73,7 +76,8 @@ func (i *indexed) entry(r *pb.InternalRaftRequest) state.Entry {
 func TestKeyIndex(t *testing.T) {
 	x := newIndexed(t)
 	x.put("a", "b", "c")
-	require.False(t, x.keeper.isDue(time.Now().Add(indexPause)), "three revisions are read faster than looked for")
+	require.False(t, x.keeper.isDue(time.Now()))
+	require.True(t, x.keeper.isDue(time.Now().Add(indexPause)), "without a file, a start fails at any damage")
 	x.keeper.Write()
 	require.EqualValues(t, 4, x.keeper.savedRevision)
 	require.Equal(t, "saved the key index", x.logs.TakeAll()[0].Message)
@@ -176,4 +180,26 @@ func TestKeyIndexIsDueByBytes(t *testing.T) {
 	x.keeper.writeIfDue(t.Context(), time.Now())
 	require.Equal(t, zapcore.WarnLevel, x.logs.TakeAll()[0].Level)
 	require.False(t, x.keeper.isDue(time.Now()))
+}
+
+func TestKeyIndexOfADamagedEngine(t *testing.T) {
+	x := newIndexed(t)
+	x.keeper.applier.Flusher = NewFlusher(zap.NewNop(), x.eng, nil, FlushPolicy{})
+	compactTo := func(revision int64) []state.Entry {
+		return []state.Entry{{Request: &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: revision}}}}
+	}
+	x.put("a", "b")
+	x.keeper.prepareFor(compactTo(3))
+	require.NoFileExists(t, x.path, "writes wait for no file of a sound engine")
+
+	x.isDamaged.Store(true)
+	x.keeper.writeIfDue(t.Context(), time.Now())
+	require.EqualValues(t, 3, x.keeper.savedRevision)
+	x.put("c")
+	require.False(t, x.keeper.isDue(time.Now()))
+
+	x.keeper.prepareFor(compactTo(3))
+	require.EqualValues(t, 3, x.keeper.savedRevision, "the file outlasts this compaction")
+	x.keeper.prepareFor(compactTo(4))
+	require.EqualValues(t, 4, x.keeper.savedRevision)
 }

@@ -18,6 +18,20 @@ type RepairPage struct {
 
 	// Age is the seconds since the last repair, 0 if there was none.
 	Age Number `json:"age,omitempty"`
+
+	// Lost is nil until a member that gets no copy has read all its values.
+	Lost *LostValues `json:"lost,omitempty"`
+}
+
+// LostValues describes the values that a member cannot read.
+type LostValues struct {
+	// Keys is the number of keys whose current value is lost. Only administrators get the names of
+	// the first ones, which are quoted if they are not printable.
+	Keys  int      `json:"keys"`
+	Names []string `json:"names,omitempty"`
+
+	// OldVersions is the number of other lost values, which a compaction removes.
+	OldVersions int `json:"old_versions"`
 }
 
 // RepairState says what the repair of an engine waits for.

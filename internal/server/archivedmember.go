@@ -11,7 +11,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/standby"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -35,12 +34,7 @@ func (a *archivedMember) IsAlone() bool { return len(a.roster.Partners()) == 0 }
 func (a *archivedMember) IsCorrupt() bool { return a.isCorrupt() || a.isOutvoted.Load() }
 
 // CheckData implements writer.Member.
-func (a *archivedMember) CheckData(ctx context.Context) error {
-	if a.isDamaged() { // also without other voters, since the snapshot would read the damage
-		return mvcc.ErrDamaged
-	}
-	return a.checks.CheckBeforeBackup(ctx)
-}
+func (a *archivedMember) CheckData(ctx context.Context) error { return a.checks.CheckBeforeBackup(ctx) }
 
 // Site implements writer.Member.
 func (a *archivedMember) Site() *site.Record { return a.storage.state.Site() }

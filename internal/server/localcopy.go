@@ -41,7 +41,8 @@ type localCopy struct {
 	repairer *selfrepair.Repairer // nil unless the engine has files to exchange
 	copyWork *atomic.Int64        // see snapshots.Reporter.Work
 
-	isOutvoted atomic.Bool // true while the member leaves; see datacheck.Config
+	isLogDamaged atomic.Bool // see selfrepair.LogConfig
+	isOutvoted   atomic.Bool // true while the member leaves; see datacheck.Config
 }
 
 // knownMembers returns the members by ascending ID. Other members request them to join, or to learn

@@ -15,8 +15,10 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/server/listeners"
@@ -24,6 +26,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
@@ -31,8 +34,8 @@ import (
 // engine again, which an operator may have put back.
 const repairPatience = time.Minute
 
-// newRepairer returns the repairer of a disk, or nil if its engine has no files to exchange. work
-// is snapshots.Reporter.Work.
+// newRepairer returns the repairer of a disk, or nil if its engine has no files to exchange. The
+// disk's engines then report damage to it. work is snapshots.Reporter.Work.
 func newRepairer(
 	cfg *config.Config, lg *zap.Logger, d disk, client *peers.Client, work *atomic.Int64,
 ) *selfrepair.Repairer {
@@ -41,7 +44,7 @@ func newRepairer(
 	if !isDirectory || verify == nil {
 		return nil
 	}
-	return selfrepair.New(selfrepair.Config{
+	repairer := selfrepair.New(selfrepair.Config{
 		Logger: lg, IsOn: cfg.SelfRepair,
 		Fetcher: snapshots.NewFetcher(snapshots.FetcherConfig{
 			Logger: lg, Client: client, Dir: dir.Directory, Format: format, Verify: verify, Work: work,
@@ -50,6 +53,11 @@ func newRepairer(
 			MinTTL: cfg.MinLeaseTTL(), MaxLearners: cfg.MaxLearners, LoadOptions: mvcc.LoadOptions{Run: runParallel},
 		},
 	})
+
+	opener := dir.Engines.(engines.Opener) // no engine is open yet
+	opener.Damage = repairer
+	dir.Engines = opener
+	return repairer
 }
 
 // openRepairing is openWith. It first repairs an engine that is known to be damaged, and also one
@@ -173,6 +181,29 @@ func newRepairHandlers(r *selfrepair.Repairer) placeholderHandlers {
 // isDamaged reports whether the engine is known to be damaged.
 func (r *localCopy) isDamaged() bool { return r.repairer.IsDamaged() }
 
+// findDamage returns the faults of the member's files that are known.
+func (r *localCopy) findDamage() membership.Faults {
+	return membership.Damaged.If(r.isDamaged()) | membership.DamagedLog.If(r.isLogDamaged.Load())
+}
+
+// newLogScrubber returns the scrubber of the raft log, or nil unless that is in a data directory.
+func newLogScrubber(
+	r *localCopy, log consensus.Log, flusher *member.Flusher, appendEntry func(context.Context) error,
+) *selfrepair.LogScrubber {
+	scrubbed, canScrub := log.(selfrepair.Log)
+	if _, isDirectory := r.disk.(directory); !isDirectory || !canScrub {
+		return nil
+	}
+	return selfrepair.NewLogScrubber(selfrepair.LogConfig{
+		Logger: r.lg, Log: scrubbed, IsDamaged: &r.isLogDamaged, AppendEntry: appendEntry,
+		RequestFlush: flusher.RequestFlush,
+		HasRoom: func() bool {
+			space, err := r.disk.Space()
+			return err != nil || !space.IsFull()
+		},
+	})
+}
+
 // recordFailure returns the error that stops the member, as selfrepair.ErrDue if the next start
 // repairs its cause.
 func (r *localCopy) recordFailure(failure error) error {
@@ -201,6 +232,9 @@ func (a *peerAPI) registerCopying(mux *httpapi.Mux) {
 func (m *Member) startRepairs() {
 	m.life.startBackground("keep the raft log for copies", m.network.sender.LogKeeper.Run)
 	m.life.startBackground("report the progress of copies", m.network.reporter.Run)
+	if m.logScrubber != nil && m.cfg.SelfRepair {
+		m.life.startBackground("scrub the raft log", m.logScrubber.Run)
+	}
 	if m.repairer == nil {
 		return
 	}
@@ -215,7 +249,7 @@ func (m *Member) startRepairs() {
 			}
 			return m.checkFiles()
 		},
-		CheckStart: m.checkReopen,
+		CheckStart: m.checkReopen, YieldLeadership: m.serving.operator.YieldToFitVoter, Log: m.logScrubber,
 	}}
 	if !m.cfg.IsEmbedded {
 		job.Reopen = m.life.beginReopen
@@ -223,9 +257,10 @@ func (m *Member) startRepairs() {
 	m.life.startBackground("offer the files of the engine", m.network.sender.Offers.Run)
 	m.life.startBackground("record the voters", job.RecordVoters)
 	m.life.startBackground("repair the engine", job.Run)
-	if m.cfg.SelfRepair {
-		m.life.startBackground("scrub the engine", (&selfrepair.Scrubber{Repairer: m.repairer, Engine: m.storage.eng}).Run)
-	}
+	m.life.startBackground("scrub the engine", (&selfrepair.Scrubber{Repairer: m.repairer, Engine: m.storage.eng}).Run)
+	m.life.startBackground("find lost values", func(ctx context.Context) error {
+		return m.repairer.FindLostValues(ctx, m.storage.state)
+	})
 }
 
 // checkReopen returns an error if a start with the running settings would fail. The files that they
@@ -240,9 +275,9 @@ func (m *Member) checkReopen(ctx context.Context) error {
 func (r *localCopy) repairMetrics() []prometheus.Collector {
 	return []prometheus.Collector{
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "dolmen_repair_needed", Help: "1 if the member has found damage in its engine that is not repaired yet.",
+			Name: "dolmen_repair_needed", Help: "1 if the member has found damage in its engine or its raft log that is not repaired yet.",
 		}, func() float64 {
-			if r.isDamaged() {
+			if r.findDamage() != 0 {
 				return 1
 			}
 			return 0

@@ -17,7 +17,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
@@ -244,8 +243,8 @@ func TestRepairAtStart(t *testing.T) {
 	}
 }
 
-// TestRepairAfterAFailedRead: two of three members stop at a damaged value. They repair themselves
-// from the third one, which has no majority meanwhile.
+// TestRepairAfterAFailedRead: two of three members meet a damaged value, and crash. They repair
+// themselves from the third one, which has no majority meanwhile.
 func TestRepairAfterAFailedRead(t *testing.T) {
 	slowtest.Skip(t)
 	t.Parallel()
@@ -255,9 +254,6 @@ func TestRepairAfterAFailedRead(t *testing.T) {
 	for _, i := range []int{1, 2} {
 		flipBit(t, f.coldTable(i))
 		require.ErrorIs(t, listAll(f.members[i]), engine.ErrCorrupt)
-		<-f.members[i].Done()
-		require.ErrorIs(t, f.members[i].Err(), selfrepair.ErrDue)
-		require.NotContains(t, f.members[i].Err().Error(), "replace")
 		f.crash(i)
 	}
 
@@ -303,9 +299,8 @@ func TestScrubRestartsOneAtATime(t *testing.T) {
 	f.requireRepaired(second, 1)
 }
 
-// TestChecksumsSpareKnownDamage: a read of the damage would stop a member, possibly while the
-// cluster needs its vote.
-func TestChecksumsSpareKnownDamage(t *testing.T) {
+// TestChecksumsMeetDamage: the cluster needs the vote of the damaged member.
+func TestChecksumsMeetDamage(t *testing.T) {
 	slowtest.Skip(t)
 	t.Parallel()
 	f := newRepairFleet(t, 3, func(c *config.Config) {
@@ -329,30 +324,6 @@ func TestChecksumsSpareKnownDamage(t *testing.T) {
 	f.awaitReady(0)
 	require.True(t, f.members[0].isDamaged())
 	f.put(0, "after its own check", "v")
-}
-
-// TestLoneMemberSparesKnownDamage: neither its backup nor a standby's comparison may stop a member
-// that nobody can repair.
-func TestLoneMemberSparesKnownDamage(t *testing.T) {
-	slowtest.Skip(t)
-	t.Parallel()
-	f := newRepairFleet(t, 1, asConfigured)
-	f.damageAndScrub(0)
-	m := f.members[0]
-
-	archived := &archivedMember{localCopy: m.localCopy, checks: m.checks}
-	require.ErrorIs(t, archived.CheckData(t.Context()), mvcc.ErrDamaged)
-	_, err := archived.HashKV(t.Context())
-	require.ErrorIs(t, err, mvcc.ErrDamaged)
-
-	endpoint := f.cfgs[0].ListenClientURLs[0].Host
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, Logger: zap.NewNop()})
-	require.NoError(t, err)
-	defer client.Close()
-	_, err = client.HashKV(t.Context(), endpoint, 0)
-	require.ErrorContains(t, err, "has a damaged engine")
-
-	f.put(0, "afterwards", "v")
 }
 
 func TestScrubRestartsOnlyIfThatIsSafe(t *testing.T) {
@@ -401,7 +372,7 @@ func TestScrubRestartsOnlyIfThatIsSafe(t *testing.T) {
 		f.put(1, "meanwhile", "v")
 	})
 
-	t.Run("with a damaged log", func(t *testing.T) {
+	t.Run("after it has mended its log", func(t *testing.T) {
 		t.Parallel()
 		f := newRepairFleet(t, 3, asConfigured)
 		segments, err := wal.SegmentFiles(files.OS(), f.layout(1).WAL)
@@ -412,8 +383,8 @@ func TestScrubRestartsOnlyIfThatIsSafe(t *testing.T) {
 		require.NoError(t, errors.Join(err, file.Close()))
 
 		f.damageAndScrub(1)
-		f.awaitRepairState(1, protocol.RepairRefused)
-		f.put(1, "meanwhile", "v")
+		f.reopen(1)
+		f.requireRepaired(1, 1)
 	})
 
 	t.Run("a sole voter", func(t *testing.T) {
@@ -428,9 +399,8 @@ func TestScrubRestartsOnlyIfThatIsSafe(t *testing.T) {
 		require.False(t, f.members[0].isDamaged())
 
 		flipBit(t, f.coldTable(0))
-		require.Error(t, listAll(f.members[0]))
-		<-f.members[0].Done()
-		require.ErrorIs(t, f.members[0].Err(), engine.ErrCorrupt)
+		require.ErrorIs(t, listAll(f.members[0]), engine.ErrCorrupt)
+		require.True(t, f.members[0].isDamaged())
 	})
 }
 

@@ -54,7 +54,7 @@ func newServing(
 		AskProgress: n.Progress,
 		Send:        n.Forward,
 		IsOutvoted:  r.isOutvoted.Load,
-		IsDamaged:   r.isDamaged,
+		Damage:      r.findDamage,
 
 		Certificates: func() forwarding.CertificateState {
 			return forwarding.CertificateState{

@@ -172,6 +172,10 @@ func (s *State) applyEntry(result *ApplyResult, e *Entry, req *pb.InternalRaftRe
 		result.OverQuotaIndex = e.Index
 	}
 
+	if s.isResponseLost {
+		answer, s.isResponseLost = request.Result{Err: ErrResponseLost, Revision: s.store.CurrentRevision()}, false
+	}
+
 	answer.Index = e.Index
 	if id := RequestID(req); id != 0 && !s.cfg.Unobserved {
 		result.Outcomes = append(result.Outcomes, Outcome{ID: id, Request: req, Result: answer})

@@ -72,20 +72,19 @@ func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, err
 		// refuse a transaction that deletes and puts the same key. But like etcd, their check
 		// misses such a delete.
 		old, _ := txn.Lookup(req.GetKey())
-		stored, err := old.KV()
-		if err != nil {
-			return nil, err
-		}
-		kv, err := mvcc.DecodeKeyValue(stored)
-		if err != nil {
-			return nil, err
-		}
-
 		if req.GetIgnoreValue() {
+			stored, err := old.KV()
+			if err != nil {
+				return nil, err
+			}
+			kv, err := mvcc.DecodeKeyValue(stored)
+			if err != nil {
+				return nil, err
+			}
 			value = kv.Value
 		}
 		if req.GetIgnoreLease() {
-			leaseID = kv.LeaseID
+			leaseID = old.Lease
 		}
 	}
 
@@ -103,7 +102,7 @@ func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, err
 	res := emptyPutResponse // shared between puts, so it must not be changed
 	if req.GetPrevKv() {
 		res = &PutResponse{}
-		if res.Prev, err = prev.KV(); err != nil {
+		if res.Prev, err = prev.KV(); s.spareResponse(err) != nil {
 			return nil, err
 		}
 	}
@@ -145,7 +144,7 @@ func (s *State) executeDelete(txn *mvcc.Txn, req *pb.DeleteRangeRequest) (*Delet
 		}
 		if req.GetPrevKv() {
 			kv, err := d.KV()
-			if err != nil {
+			if s.spareResponse(err) != nil {
 				return err
 			}
 			res.Prev = append(res.Prev, kv)
@@ -197,7 +196,7 @@ func (s *State) executeTxn(txn *mvcc.Txn, p *txnPlan) (*TxnResponse, error) {
 			var r mvcc.RangeResult
 			s.step.ranges++
 			r, err = txn.Range(RangeOptions(t.RequestRange))
-			out.Range = &r
+			out.Range, err = &r, s.spareResponse(err)
 		case *pb.RequestOp_RequestPut:
 			out.Put, err = s.executePut(txn, t.RequestPut)
 		case *pb.RequestOp_RequestDeleteRange:

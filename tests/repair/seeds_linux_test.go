@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -76,12 +75,7 @@ func newTrial(t *testing.T, seed uint64) *trial {
 	if r.random.IntN(2) == 0 {
 		o.Args = []string{"--snapshot-count=100", "--snapshot-catchup-entries=20"} // members that lag get snapshots
 	}
-	for i := 0; i < r.voters && site.HasRootMounts() && loopdisk.Ext4.Check() == nil; i++ {
-		disk, err := loopdisk.New(t.TempDir(), loopdisk.Ext4)
-		require.NoError(t, err)
-		t.Cleanup(func() { assert.NoError(t, disk.Unmount()) })
-		r.disks, o.DataDirs = append(r.disks, disk), append(o.DataDirs, filepath.Join(disk.Dir, "data"))
-	}
+	r.disks = addDisks(t, r.voters, &o)
 
 	switch seed % features {
 	case withUsers:

@@ -11,7 +11,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+	"github.com/dolmen-io/dolmen/internal/engine"
 )
 
 // MaxAwaitedCheckBytes is the size of the data from which a member serves before its initial check
@@ -39,7 +39,7 @@ func (c *Checks) CheckInitially(ctx context.Context) error {
 	c.LeasesPaused.Store(true)
 	defer c.LeasesPaused.Store(false)
 	verdict, err := c.compare(ctx, AtCurrentRevision)
-	if err != nil && verdict != Differs && !errors.Is(err, mvcc.ErrDamaged) {
+	if err != nil && verdict != Differs && !errors.Is(err, engine.ErrCorrupt) {
 		return err
 	}
 	if verdict == Disputed {

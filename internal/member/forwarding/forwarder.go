@@ -76,8 +76,8 @@ type Config struct {
 	// IsOutvoted reports whether this member is leaving because a majority has other data.
 	IsOutvoted func() bool
 
-	// IsDamaged reports whether this member's engine is known to be damaged.
-	IsDamaged func() bool
+	// Damage returns the faults of this member's own files that are known.
+	Damage func() membership.Faults
 
 	// Roster has the members. The Forwarder polls its Contacts.
 	Roster membership.Roster
@@ -156,6 +156,9 @@ type target struct {
 	progress Progress
 	age      int
 }
+
+// isUndamaged reports whether the target knows of no damage to its engine.
+func (t target) isUndamaged() bool { return t.progress.Faults&membership.Damaged == 0 }
 
 // hearsLeader reports whether the target has answered in the last round that it hears a leader.
 func (t target) hearsLeader() bool { return t.age == 0 && t.progress.KnowsLeader }
@@ -313,8 +316,8 @@ func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target
 // it is not sound (see target), if its progress is from another member, or if that progress is at
 // least lagRounds rounds old.
 //
-// The best target comes first. Members that know a leader are preferred, then those with newer
-// progress, then those with a higher applied index.
+// The best target comes first. Members that know a leader are preferred, then undamaged ones, then
+// those with newer progress, then those with a higher applied index.
 func rankTargets(targets []target) []target {
 	targets = slices.DeleteFunc(targets, func(t target) bool {
 		isSound := t.progress.CanServe || t.progress.Refusal != ""
@@ -332,6 +335,7 @@ func rankTargets(targets []target) []target {
 	slices.SortFunc(targets, func(a, b target) int {
 		return cmp.Or(
 			cmp.Compare(leaderRank(a), leaderRank(b)),
+			cmp.Compare(a.progress.Faults&membership.Damaged, b.progress.Faults&membership.Damaged),
 			cmp.Compare(a.age, b.age),
 			cmp.Compare(b.progress.Applied, a.progress.Applied),
 		)
@@ -385,6 +389,11 @@ func (f *Forwarder) isTroubled(v *forwardingView) bool {
 func (f *Forwarder) IsForwarding() bool {
 	v := f.view.Load()
 	return len(v.targets) > 0 && f.isTroubled(v)
+}
+
+// KnowsUndamagedMember reports whether another member serves calls, and knows of no damage.
+func (f *Forwarder) KnowsUndamagedMember() bool {
+	return slices.ContainsFunc(f.view.Load().targets, target.isUndamaged)
 }
 
 // IsCutFromLeader reports whether this member forwards calls, and hears no leader. Otherwise it can
@@ -447,11 +456,11 @@ func (f *Forwarder) Progress(faults membership.Faults) Progress {
 }
 
 // Forward has another member execute a call. It tries the next member only if the call has
-// certainly not begun, so the call takes effect at most once. reserve is called with the size of
-// the response before it is read.
+// certainly had no effect, so it takes effect at most once. reserve is called with the size of the
+// response before it is read.
 //
-// request.ErrNotForwarded and request.ErrNoSlot mean that no member has begun the call. After any
-// other error, including one of reserve, the call may have taken effect.
+// request.ErrNotForwarded and request.ErrNoSlot mean that the call has had no effect. After any
+// other error, including one of reserve, it may have had one.
 func (f *Forwarder) Forward(
 	ctx context.Context, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (request.ForwardedResult, error) {
@@ -482,7 +491,7 @@ func (f *Forwarder) Forward(
 		if refusal, ok := errors.AsType[request.SettingError](err); ok {
 			f.logRefusal(t.member, refusal)
 		}
-		if errors.Is(err, request.ErrNotForwarded) {
+		if errors.Is(err, request.ErrNotForwarded) || (err == nil && res.IsUnreadable()) {
 			continue
 		}
 

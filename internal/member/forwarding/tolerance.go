@@ -63,7 +63,7 @@ func (f *Forwarder) Faults() membership.Faults {
 		membership.DiskLow.If(disks.Usage().Low) |
 		membership.DiskStalled.If(st.DiskStalled) |
 		membership.OtherData.If(f.cfg.IsOutvoted()) |
-		membership.Damaged.If(f.cfg.IsDamaged()) |
+		f.cfg.Damage() |
 		membership.Stopping.If(chans.IsClosed(f.cfg.Stopping) || chans.IsClosed(f.cfg.Halted)) |
 		membership.NoLeader.If(st.Lead == 0) |
 		membership.Lags.If(f.view.Load().lags) |
@@ -130,7 +130,7 @@ func (f *Forwarder) Voters() (v membership.Voters, isKnown bool) {
 }
 
 // OthersTakeWrites asks the other voters now, and reports whether writes would go on without this
-// member. A voter whose engine is damaged counts, because it still works.
+// member. A voter with damaged files counts, because it still works.
 func (f *Forwarder) OthersTakeWrites(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, progressInterval)
 	defer cancel()
@@ -149,7 +149,7 @@ func (f *Forwarder) OthersTakeWrites(ctx context.Context) bool {
 	}
 	asking.Wait()
 
-	voters, _ := f.judgeVoters(answers, membership.Damaged)
+	voters, _ := f.judgeVoters(answers, membership.Damaged|membership.DamagedLog)
 	return voters.TakesWritesWithout(nameVoter(f.cfg.MemberID))
 }
 

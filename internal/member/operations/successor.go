@@ -65,3 +65,15 @@ func (o *Operator) transferCandidates(st consensus.Status) []uint64 {
 	}
 	return rankCandidates(candidates)
 }
+
+// YieldToFitVoter passes the leadership on if this member leads although a fault excludes that, and
+// another voter has no such fault. It blocks until the transfer has ended.
+func (o *Operator) YieldToFitVoter(ctx context.Context) {
+	st := o.Consensus.Status()
+	if st.Lead != st.ID || o.Forwarder.FaultsOf(st.ID).Allow(membership.Leads) {
+		return
+	}
+	if best := o.transferCandidates(st); len(best) > 0 && o.Forwarder.AskFaults(ctx, best[0]).Allow(membership.Leads) {
+		_ = o.transferLeadership(best[0]) // the caller tries again
+	}
+}

@@ -37,6 +37,8 @@ var (
 	errNoMajority = errors.New("writes would stop without this member")
 	errEmbedded   = errors.New("a member in another program cannot restart itself")
 	errRestarted  = errors.New("the last restart has not repaired the engine")
+	errFewVoters  = errors.New("too few voters can give the turn to restart")
+	errLogDamaged = errors.New("the raft log is damaged too, and must be mended first")
 )
 
 // JobConfig gives a Job access to a running member.
@@ -59,6 +61,12 @@ type JobConfig struct {
 	// OthersTakeWrites is forwarding.Forwarder.OthersTakeWrites.
 	OthersTakeWrites func(context.Context) bool
 
+	// YieldLeadership is operations.Operator.YieldToFitVoter.
+	YieldLeadership func(context.Context)
+
+	// Log scrubs the raft log. A repair needs a sound one.
+	Log *LogScrubber
+
 	// CheckStart returns an error if the member could not be opened with its running settings.
 	CheckStart func(context.Context) error
 
@@ -79,6 +87,9 @@ type Job struct {
 
 	// hasCopy is true if a complete copy is on the disk. It may be outdated.
 	hasCopy bool
+
+	// hasAskedForScrub is true once an attempt has failed on the raft log, which a scrub may mend.
+	hasAskedForScrub bool
 
 	// The next attempt follows a failed one at retryAt. pause is the time between the two.
 	retryAt time.Time
@@ -167,11 +178,23 @@ func (j *Job) check(ctx context.Context) (restarts bool) {
 		j.reset(ctx)
 		return false
 	}
+	if j.IsDamaged() {
+		j.YieldLeadership(ctx)
+	}
+	if j.Log.IsDamaged.Load() {
+		j.setState(protocol.RepairCannotStart, errLogDamaged)
+		j.retryAt = time.Time{}
+		return false
+	}
 	if time.Now().Before(j.retryAt) {
 		return false
 	}
 
 	restarts, err := j.advance(ctx, loss)
+	if errors.Is(err, datadir.ErrUnsoundLog) && !j.hasAskedForScrub {
+		j.hasAskedForScrub = true
+		j.Log.RequestScrub()
+	}
 	if err != nil && ctx.Err() == nil {
 		j.setObstacle(err)
 		j.pause = nextPause(j.pause, err)
@@ -197,7 +220,7 @@ func (j *Job) findLoss() error {
 // reset ends the repair of damage that has gone, as when a snapshot has replaced the engine.
 func (j *Job) reset(ctx context.Context) {
 	j.setState("", nil)
-	j.hasCopy, j.retryAt, j.pause = false, time.Time{}, 0
+	j.hasCopy, j.hasAskedForScrub, j.retryAt, j.pause = false, false, time.Time{}, 0
 	if record := j.Record(); record.Damage.Engine == "" && record.Source == 0 {
 		return
 	}
@@ -258,8 +281,7 @@ func (j *Job) advance(ctx context.Context, loss error) (restarts bool, err error
 	}
 
 	if loss != nil {
-		const hasFailed = true
-		if err := j.recordDamage(loss, hasFailed); err != nil {
+		if err := j.recordDamage(loss); err != nil {
 			return false, err
 		}
 	}
@@ -292,6 +314,8 @@ func (j *Job) mayRestart(ctx context.Context) bool {
 		obstacle = errRestarted
 	case !j.OthersTakeWrites(ctx):
 		obstacle = errNoMajority
+	case j.Log.IsDamaged.Load(): // it was found during the fetch, and check reports it
+		return false
 	}
 	if obstacle != nil {
 		j.setState(protocol.RepairNeedsRestart, obstacle)
@@ -304,24 +328,45 @@ func (j *Job) mayRestart(ctx context.Context) bool {
 		j.retryAt = time.Now().Add(maxPause / 3)
 		return false
 	}
-	j.setState(protocol.RepairRuns, nil)
-	return j.takeTurn(ctx)
+
+	switch err := j.takeTurn(ctx); {
+	case errors.Is(err, errFewVoters):
+		j.setState(protocol.RepairNeedsRestart, err)
+		return false
+	default:
+		j.setState(protocol.RepairRuns, nil)
+		return err == nil
+	}
 }
 
-// takeTurn reports whether a majority of the voters has given this member the turn, and none has
-// refused. All members ask in the same order, so the first voter that answers decides a contest.
-func (j *Job) takeTurn(ctx context.Context) bool {
-	voters, granted := j.listVoters(), 0
+// takeTurn asks the voters for the turn to restart, and ends it again unless it gets it.
+func (j *Job) takeTurn(ctx context.Context) error {
+	err := collectTurn(j.listVoters(), func(m membership.Member) error {
+		return j.askTurn(ctx, m, TurnRequest{Cluster: j.Cluster, Member: j.Roster.Self})
+	})
+	if err != nil {
+		j.endTurn(ctx)
+	}
+	return err
+}
+
+// collectTurn returns nil if a majority of the voters gives the turn, and none refuses. All members
+// ask in the same order, so the first voter that answers decides a contest. After errNoTurn, waiting
+// helps. After errFewVoters it may not, because etcd members never give a turn.
+func collectTurn(voters []membership.Member, ask func(membership.Member) error) error {
+	granted := 0
 	for _, m := range voters {
-		switch err := j.askTurn(ctx, m, TurnRequest{Cluster: j.Cluster, Member: j.Roster.Self}); {
+		switch err := ask(m); {
 		case err == nil:
 			granted++
 		case errors.Is(err, peers.ErrRefused):
-			j.endTurn(ctx)
-			return false
+			return errNoTurn
 		}
 	}
-	return granted >= membership.Quorum(len(voters))
+	if granted < membership.Quorum(len(voters)) {
+		return errFewVoters
+	}
+	return nil
 }
 
 // endTurn lets other members restart. After a failure, the turn expires.

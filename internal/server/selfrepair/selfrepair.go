@@ -1,13 +1,15 @@
 // Package selfrepair finds damage in a member's engine, and replaces the engine by the files of
-// another voter. The member keeps its ID, its raft log and its vote.
+// another voter. The member keeps its ID, its raft log and its vote. Damage in the raft log of a
+// running member needs no other member (LogScrubber).
 //
 // The engine is exchanged only at a start, before raft begins (see datadir.ExchangeEngine):
 //
-//	the damage is found         the member
-//	by the scrub or an offer    fetches a copy and builds its key index while it serves, waits
-//	                            for its turn, stops in order, and is opened again (Job)
-//	by a read or a compaction   records it and exits; the next start fetches the copy
-//	while the engine opens      records it, and fetches the copy (Repairer.RepairAtStart)
+//	the damage is found            the member
+//	by the scrub, or by any read   fetches a copy and builds its key index while it serves, waits
+//	                               for its turn, stops in order, and is opened again (Job)
+//	by the applier, in a value     records it and exits; the next start fetches the copy
+//	that decides the next state
+//	while the engine opens         records it, and fetches the copy (Repairer.RepairAtStart)
 //
 // A repair must never make things worse:
 //
@@ -22,12 +24,10 @@ package selfrepair
 import (
 	"errors"
 	"fmt"
-	"io/fs"
 	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"go.uber.org/zap"
@@ -92,6 +92,10 @@ type Repairer struct {
 		state    protocol.RepairState
 		obstacle error
 
+		// lost is nil unless the last search has found lost values. hasSearched is true after one.
+		lost        *mvcc.LostValues
+		hasSearched bool
+
 		// nonce identifies the request for an offer that is in flight, and offer is its result.
 		nonce string
 		offer *snapshots.Offer
@@ -152,26 +156,20 @@ func (r *Repairer) IsDamaged() bool {
 // IsDamage reports whether an error shows that the engine is damaged, missing, or older than a
 // sound raft log.
 func IsDamage(err error) bool {
-	if errors.Is(err, wal.ErrCorrupt) {
-		return false
-	}
-	failed, found := errors.AsType[*fs.PathError](err)
-	isUnreadable := found && failed.Op == "read" && errors.Is(failed, syscall.EIO) && filepath.Ext(failed.Path) == ".sst"
-	return isUnreadable || errs.IsAny(err, engine.ErrCorrupt, mvcc.ErrCorrupt, wal.ErrNoCheckpoint)
+	return !errors.Is(err, wal.ErrCorrupt) && errs.IsAny(err, engine.ErrCorrupt, mvcc.ErrCorrupt, wal.ErrNoCheckpoint)
 }
 
 // describe returns the text of an error without the advice to replace the member.
 func describe(damage error) string { return engine.CutAdvice(engine.WithoutAdvice(damage).Error()) }
 
 // recordDamage records damage to the engine in use. Earlier damage keeps its time and its reason.
-func (r *Repairer) recordDamage(damage error, hasFailed bool) error {
+func (r *Repairer) recordDamage(damage error) error {
 	name := r.dir.EngineName()
 	return r.update(func(record *datadir.Repairs) {
 		if record.Damage.Engine != name {
 			clearDamage(record)
 			record.Damage = datadir.Damage{Found: time.Now(), Reason: describe(damage), Engine: name}
 		}
-		record.Damage.HasFailed = record.Damage.HasFailed || hasFailed
 	})
 }
 
@@ -186,11 +184,21 @@ func (r *Repairer) ReportDamage(damage error) {
 		return
 	}
 	r.Logger.Error("found damage in the engine", zap.String("damage", describe(damage)))
-	const hasFailed = false
-	if err := r.recordDamage(damage, hasFailed); err != nil {
+	if err := r.recordDamage(damage); err != nil {
 		r.Logger.Warn("a restart will have to find the damage again", zap.Error(err))
 	}
 }
+
+// ReportDamageIn implements engine.DamageRecord. It ignores an engine that is not in use: the
+// installation of a snapshot fails by itself, and a replaced engine is about to be deleted.
+func (r *Repairer) ReportDamageIn(dir string, damage error) {
+	if filepath.Base(dir) == r.dir.EngineName() {
+		r.ReportDamage(damage)
+	}
+}
+
+// HasDamageIn implements engine.DamageRecord.
+func (r *Repairer) HasDamageIn(dir string) bool { return filepath.Base(dir) == *r.damagedEngine.Load() }
 
 // RecordFailure returns the error that has stopped the member or its start. If the next start can
 // repair the cause, RecordFailure records it, and returns ErrDue with the error's text instead.
@@ -200,8 +208,7 @@ func (r *Repairer) RecordFailure(failure error) error {
 	}
 	_, err := r.checkAllowed()
 	if err == nil {
-		const hasFailed = true
-		err = r.recordDamage(failure, hasFailed)
+		err = r.recordDamage(failure)
 	}
 
 	switch {
@@ -267,8 +274,8 @@ func (r *Repairer) setObstacle(err error) {
 	}
 }
 
-// Page describes the repair. Its obstacle can name paths and addresses, so only an administrator
-// gets it.
+// Page describes the repair. Only an administrator gets its obstacle, which can name paths and
+// addresses, and the names of keys.
 func (r *Repairer) Page(isAdministrator bool) *protocol.RepairPage {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -281,6 +288,9 @@ func (r *Repairer) Page(isAdministrator bool) *protocol.RepairPage {
 	}
 	if r.mu.obstacle != nil && isAdministrator {
 		page.Obstacle = r.mu.obstacle.Error()
+	}
+	if page.State != "" && r.mu.hasSearched {
+		page.Lost = describeLost(r.mu.lost, isAdministrator)
 	}
 	if last := r.mu.record.Last.Time; !last.IsZero() {
 		page.Age = protocol.Number(time.Since(last).Seconds())

@@ -40,6 +40,9 @@ type SourceConfig struct {
 	// FaultsOf returns the known faults of any member.
 	FaultsOf func(id uint64) membership.Faults
 
+	// IsUnconfirmed reports whether this member began without data, and may still lack the cluster's.
+	IsUnconfirmed func() bool
+
 	// RecordExport is snapshots.SenderConfig.RecordExport.
 	RecordExport func(ctx context.Context, to membership.Member, index uint64) error
 }
@@ -113,6 +116,8 @@ func (s *Source) checkGives(to membership.Member, format string) error {
 		return fmt.Errorf("this member has no files of the format %.40q", format)
 	case s.Roster.Role() != membership.Voter:
 		return errors.New("this member has no vote")
+	case s.IsUnconfirmed():
+		return errors.New("this member has begun without data, and has not caught up")
 	case !faults.Allow(membership.GivesFiles):
 		return errors.New("this member " + faults.Obstacle(membership.GivesFiles))
 	case s.FaultsOf(to.ID)&membership.OtherData != 0:

@@ -151,6 +151,9 @@ func (f *FirstRun) CompleteRuns(members []membership.Member) []membership.Member
 
 func (f *FirstRun) isOver() bool { return chans.IsClosed(f.over) }
 
+// IsUnconfirmed reports whether the first run has begun, and has not ended. f may be nil.
+func (f *FirstRun) IsUnconfirmed() bool { return f != nil && !f.isOver() }
+
 // membersInterval is how often a member is asked again after it has confirmed that this one never
 // ran. Its answer names the members that were added meanwhile. They must be asked too, because one
 // of them may lead. The first run takes long if the member joins a cluster with much data.

@@ -31,8 +31,9 @@ const (
 	AppliesLate
 	AuditBlocks
 	CannotRenew
-	OverQuota // a learner has more data than its own quota, which would stop all writes if it voted
-	Damaged   // its engine works, but has a damaged file
+	OverQuota  // a learner has more data than its own quota, which would stop all writes if it voted
+	Damaged    // its engine works, but has a damaged file
+	DamagedLog // it works, but could not start again
 )
 
 // Use is a purpose for which a cluster relies on a member.
@@ -79,7 +80,8 @@ var faultTable = [...]struct {
 	{DiskStalled, needsLog | ServesClients | GivesFiles, "has a stalled disk"},
 	{OtherData, needsLog | KeepsData | GivesSnapshot | GivesFiles, "has other data"},
 	{DisputedData, KeepsData | GivesFiles, "may have wrong data"},
-	{Damaged, CountsForQuorum | Leads | KeepsData | GivesFiles, "has a damaged engine"},
+	{Damaged, CountsForQuorum | Leads | KeepsData | GivesSnapshot | GivesFiles, "has a damaged engine"},
+	{DamagedLog, CountsForQuorum | KeepsData, "has a damaged raft log"},
 	{BeingReplaced, CountsForQuorum, "is being replaced"},
 	{Stopping, needsLog | GivesFiles, "is stopping"},
 	{Unchecked, CountsForQuorum, "was not checked"},
