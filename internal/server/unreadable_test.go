@@ -130,6 +130,9 @@ func TestSoleMemberWithADamagedValue(t *testing.T) {
 	require.ErrorContains(t, saveSnapshot(ctx, client), r.key)
 	awaitLost(protocol.LostValues{Keys: 1, Names: []string{r.key}})
 
+	_, err = client.MemberAdd(ctx, []string{"http://127.0.0.1:1"})
+	require.ErrorContains(t, err, "can give no snapshot")
+
 	t.Log("other writes lose only their response")
 	watching, stopWatching := context.WithCancel(ctx)
 	defer stopWatching()

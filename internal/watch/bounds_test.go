@@ -170,8 +170,12 @@ func TestHistoryFails(t *testing.T) {
 	h.fail = broken
 	h.commit("a=1")
 	hub.Publish(nil, 3)
-	if err := hub.Run(t.Context()); !errors.Is(err, broken) {
-		t.Errorf("hub: got %v", err)
+	hub.dispatchPublished(t.Context())
+	if r, err := live.Next(t.Context()); err != nil || !r.Created {
+		t.Fatalf("got %v, %v", r, err)
+	}
+	if _, err := live.Next(t.Context()); !errors.Is(err, broken) {
+		t.Errorf("after the hub's read has failed, the stream must read for itself: got %v", err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()

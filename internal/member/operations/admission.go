@@ -90,3 +90,13 @@ func (o *Operator) admitVoter(ctx context.Context, id uint64) error {
 	// Tools for etcd repeat their request after this error. `dolmen status` names the cause.
 	return rpctypes.ErrGRPCLearnerNotReady
 }
+
+// errNoSnapshot refuses a second voter that could never catch up, and so would stop all writes.
+const errNoSnapshot = membership.AdmissionError(
+	"dolmen: the only voter has damaged data, and can give no snapshot to a new one; run `dolmen status`")
+
+// canGiveSnapshot reports false if this member is the only voter, and sends no snapshots.
+func (o *Operator) canGiveSnapshot() bool {
+	isSoleVoter := slices.Equal(o.Consensus.Status().Voters, []uint64{o.MemberID})
+	return !isSoleVoter || o.Forwarder.Faults().Allow(membership.GivesSnapshot)
+}

@@ -75,6 +75,8 @@ func (o *Operator) ReconfigureAs(
 		c.MaxLearners, err = o.admitLearner(ctx, c)
 	case c.Promote:
 		err = o.admitVoter(ctx, c.ID)
+	case c.Kind == membership.AddNode && !o.canGiveSnapshot():
+		err = errNoSnapshot
 	}
 
 	switch {

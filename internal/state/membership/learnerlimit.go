@@ -5,7 +5,7 @@ package membership
 // and writes it into the change (Change.MaxLearners). Members apply the change with that value.
 // etcd and Dolmen up to 1.3 ignore it and use their own, which is at least as high.
 
-// AdmissionError says why a learner was not proposed, and what the operator must change.
+// AdmissionError says why a new member was not proposed, and what the operator must change.
 type AdmissionError string
 
 // Error implements error.
