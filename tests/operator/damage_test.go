@@ -33,9 +33,9 @@ var harms = map[string]string{
 	"delete": `rm $f`,
 }
 
-// listDamages returns each harm to each kind of file.
+// listDamages returns each harm to each kind of file, and the damage that needs no other voter.
 func listDamages(setup) table {
-	rows := table{}
+	rows := table{"sole-member": (*operator).damageSoleMember, "running-log": (*operator).damageRunningLog}
 	for kind := range fileKinds {
 		for name, harm := range harms {
 			rows[name+"/"+kind] = func(o *operator) { o.damageFile(kind, harm) }
@@ -91,4 +91,95 @@ at=$((%d %% (size > 0 ? size : 1))) time=$(stat -c %%y $f)
 [ $size -gt 0 ] || echo >$f
 %s
 touch -c -d "$time" $f`, largest[0], largest[1], o.random.IntN(16<<10), harm))
+}
+
+// putMarked puts three values that fill a block each. It returns the key of the second one, and a
+// text that occurs only in its value.
+func (o *operator) putMarked(m *machine) (key, mark string) {
+	key, mark = o.newName("/marked/"), o.newName("mark")+"-of-a-value"
+	o.must(m, fmt.Sprintf(`noise() { head -c 6000 /dev/urandom | base64 -w0; }
+printf '\nput %[1]s-before %%s\nput %[1]s %%s\nput %[1]s-after %%s\n\n\n' $(noise) $(noise)%[2]s $(noise) |
+  dolmen ctl txn --interactive=false`, key, mark))
+	return key, mark
+}
+
+// flipMark flips a bit of a text in the files of a kind, and returns their names.
+func (o *operator) flipMark(m *machine, kind, mark string) (files string) {
+	files = o.must(m, fmt.Sprintf(`for f in $(grep -l %s %s/member/%s); do
+  at=$(grep -abo %[1]s $f | head -1 | cut -d: -f1)
+  %[4]s 2>/dev/null && echo -n "$f "
+done`, mark, dataDir, fileKinds[kind], harms["flip"]))
+	require.NotEmpty(o.t, files, "no %s of %s has the value", kind, m.Name)
+	return files
+}
+
+// damageRunningLog damages the raft log of a running member. After the scrub, the member must
+// survive a crash.
+func (o *operator) damageRunningLog() {
+	m := o.pickMember()
+	_, mark := o.putMarked(m)
+	o.start(m) // the first scrub comes soon after a start
+	o.awaitServing(m)
+	segments := o.flipMark(m, "segment", mark)
+	o.await(repairedFiles, func() error {
+		if m.Peek("ls "+segments).Wait() == nil {
+			return fmt.Errorf("%s still has its damaged segment; status says: %v", m.Name, o.status())
+		}
+		return nil
+	})
+	o.checkRepaired()
+	o.killMember(m)
+	o.repair()
+}
+
+// damageSoleMember damages a value of the only voter. The member must serve all other keys, and the
+// advice of status must lead to a sound store.
+func (o *operator) damageSoleMember() {
+	for len(o.members) > 1 {
+		o.shrink()
+		o.checkRepaired()
+	}
+	m := o.members[0]
+	key, mark := o.putMarked(m)
+	if o.backup != noBackup {
+		o.saveBackup(m) // a damaged member makes no full snapshot
+	}
+	o.must(m, "systemctl stop dolmen")
+	o.flipMark(m, "table", mark)
+	o.start(m)
+	o.awaitServing(m)
+
+	if job := m.Run("dolmen ctl get " + key); job.Wait() == nil {
+		o.violate(repairedFiles, "%s serves a damaged value:\n%.200s", m.Name, job.Output())
+	}
+	o.checkData()
+	if o.backup != noBackup {
+		o.awaitAdvice(`[Rr]estore`)
+		o.restoreAll(o.saveBackup(m))
+		o.must(m, "dolmen ctl get "+key+" | grep -q "+mark)
+		return
+	}
+
+	o.awaitAdvice(regexp.QuoteMeta(key))
+	o.must(m, "dolmen ctl del "+key)
+	o.must(m, withPassword(o.awaitAdvice(` compaction `)))
+	point := backupPoint{file: "rescued.db", revision: o.ledger.newest()}
+	o.must(m, withPassword(o.awaitAdvice(`snapshot save rescued\.db`)))
+	o.expectLine(m, auditedDownload)
+	o.restoreAll(point)
+}
+
+// awaitAdvice waits until status fails with a problem that matches a pattern, and returns its command.
+func (o *operator) awaitAdvice(pattern string) (command string) {
+	o.await(goodAdvice, func() error {
+		r := o.status()
+		for _, p := range r.problems {
+			if command = p.Command; r.failed && regexp.MustCompile(pattern).MatchString(p.Sentence+p.Advice+command) {
+				o.site.Note("status says: %s. %s", p.Sentence, p.Advice)
+				return nil
+			}
+		}
+		return fmt.Errorf("status should fail and say %q, but says: %v", pattern, r)
+	})
+	return command
 }

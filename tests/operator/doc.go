@@ -42,7 +42,8 @@
 //  12. No member and no proxy runs out of memory. A quiet client is served beside a burst
 //     (quiet_test.go), and a member joins beside writes with one snapshot.
 //  13. A member repairs damage to its engine without a command. After damage to another file, it
-//     serves all data, or refuses to start and can be replaced (damage_test.go).
+//     serves all data, or refuses to start and can be replaced. A sole member loses only the damaged
+//     value, and the scrub mends a running log (damage_test.go).
 //
 // A failure prints the seed, and everything that was typed as a shell script. The script has no
 // clients, and it repeats the IDs that commands have printed, which differ in the next run. Known
