@@ -54,19 +54,36 @@ func compareAge(a, b *oldObject) int {
 	return cmp.Compare(a.path(), b.path())
 }
 
-// rank orders objects that do not own each other. What workloads use comes first. A token's Secret
-// is deleted if its account is missing.
-func (o *oldObject) rank() int {
-	first := []string{definitions, serviceAccounts, secrets, configMaps, volumes, claims, services}
-	if i := slices.Index(first, o.resource); i >= 0 {
+// firstResources is what workloads use. A token's Secret is deleted if its account is missing.
+var firstResources = [...]string{definitions, serviceAccounts, secrets, configMaps, volumes, claims, services}
+
+// rank orders objects that do not own each other.
+func rank(resource string) int {
+	if i := slices.Index(firstResources[:], resource); i >= 0 {
 		return i
 	}
-	return len(first)
+	return len(firstResources)
+}
+
+// takesOwnTurn reports whether an object must wait until all earlier ones are written. Services
+// share the bitmap of node ports. An encrypted object may have any owner, and may own later ones.
+func takesOwnTurn(resource string, isOpaque bool) bool {
+	return resource == namespaces || resource == definitions || resource == services ||
+		(isOpaque && !isOnlyData(resource))
+}
+
+// isIndependentOf reports whether o may be written at the same time as the previous object, which
+// may be nil. An owner is in the family of o, unless o has several.
+func (o *oldObject) isIndependentOf(previous *oldObject) bool {
+	return previous != nil && rank(o.resource) == rank(previous.resource) && o.isOpaque == previous.isOpaque &&
+		!takesOwnTurn(o.resource, o.isOpaque) && len(o.owners) <= 1
 }
 
 // sortWanted brings r.wanted into the order of writing.
 func (r *Recovery) sortWanted() {
-	slices.SortFunc(r.wanted, func(a, b *oldObject) int { return cmp.Or(a.rank()-b.rank(), compareAge(a, b)) })
+	slices.SortFunc(r.wanted, func(a, b *oldObject) int {
+		return cmp.Or(rank(a.resource)-rank(b.resource), compareAge(a, b))
+	})
 	s := sorter{Recovery: r, isPlaced: map[*oldObject]bool{}, isLate: map[*oldObject]bool{}}
 	for i, o := range r.wanted {
 		o.place.family = i

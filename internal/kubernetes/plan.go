@@ -49,8 +49,11 @@ type Write struct {
 	Conditions map[string]int64
 	// Delay is the sum of the pauses before this write. Writes with the same delay are a wave.
 	Delay time.Duration
-	// Follows is true if the write should share a transaction with the previous one.
+	// Follows is true if the write should share a transaction with the previous one. Such writes are
+	// a family.
 	Follows bool
+	// IsIndependent is true if the write need not wait for earlier families.
+	IsIndependent bool
 }
 
 // Put writes one key.
@@ -164,13 +167,22 @@ func (r *Recovery) Plan(present []*mvccpb.KeyValue, progress Progress) *Plan {
 	p.holders = findHolders(p.present)
 
 	var previous place
+	var head *oldObject // the first object of the last family
 	for _, o := range r.wanted {
 		p.findFate(o)
-		if w := p.writes[o]; w != nil {
-			w.Delay, w.Follows = o.place.delay, o.place.family == previous.family
-			p.plan.Writes = append(p.plan.Writes, *w)
-			previous = o.place
+		w := p.writes[o]
+		if w == nil {
+			continue
 		}
+
+		w.Delay, w.Follows = o.place.delay, head != nil && o.place.family == previous.family
+		if w.Follows {
+			w.IsIndependent = o.isIndependentOf(o)
+		} else {
+			w.IsIndependent, head = o.isIndependentOf(head), o
+		}
+		p.plan.Writes = append(p.plan.Writes, *w)
+		previous = o.place
 	}
 
 	for _, o := range r.leaving {
@@ -395,11 +407,12 @@ func (p *planner) advise(n objectName, reason Reason, detail string, commands ..
 // wakeControllers writes those objects again, unchanged, that are back without their namespace.
 // Their controllers have failed since then. After an interrupted undo, they may have given up.
 func (p *planner) wakeControllers(lastWave time.Duration) {
+	first := len(p.plan.Writes) // that write waits for the namespace
 	for _, o := range p.wanted {
 		namespace := p.old[objectName{resource: namespaces, name: o.namespace}]
 		if p.fates[o] == isBack && p.writes[namespace] != nil && !isOnlyData(o.resource) {
 			w := p.newUpdate(o.objectName, p.present[o.objectName].Value)
-			w.Delay, w.Follows = lastWave, true
+			w.Delay, w.IsIndependent = lastWave, len(p.plan.Writes) > first
 			p.plan.Writes = append(p.plan.Writes, w)
 		}
 	}

@@ -128,7 +128,7 @@ func (g *RewindGuard) sparesVolumes(
 // locateKey finds the registry and the name of an object, below any prefix.
 func locateKey(kv *mvccpb.KeyValue) (registry string, n objectName, ok bool) {
 	o := Identify(kv.Value)
-	isMarked := o != nil || FindEncryption(kv.Value) != "" || isFramed(kv.Value)
+	isMarked := o != nil || IsObject(kv.Value)
 
 	// A key ends with at most four names. The first known folder counts, because a namespace may
 	// have the name of another one.

@@ -312,6 +312,7 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, keys selection) (s
 // address, so Back and Reload write nothing again.
 type donePage struct {
 	Written, Deleted, Late int64
+	Lowered                int64  // as in transfer.Preview
 	Undo, Show             string // addresses
 }
 
@@ -323,6 +324,7 @@ func (r *reader) readDone(context.Context) (page, error) {
 	p.Title = "Result"
 	body := donePage{
 		Written: r.number("written"), Deleted: r.number("deleted"), Late: r.number("late"), Show: r.showAddress(s),
+		Lowered: r.number("lowered"),
 	}
 
 	// The undo needs "since", the revision before the write, and "until", the revision of its last

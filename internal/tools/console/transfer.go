@@ -409,5 +409,9 @@ func (r *reader) importFile(ctx context.Context) (string, error) {
 
 	// found.Prefix is the longest prefix of all keys to write, so the result page and its undo
 	// cover as few other keys as possible.
-	return r.writePlan(ctx, importWriter{i, r}, selection{Name: found.Prefix})
+	address, err := r.writePlan(ctx, importWriter{i, r}, selection{Name: found.Prefix})
+	if err == nil && found.Lowered > 0 {
+		address += "&lowered=" + formatNumber(int64(found.Lowered))
+	}
+	return address, err
 }

@@ -55,8 +55,8 @@ The command skips these keys:
     --without-lease.
 
 An import of more than 100 keys or 1 MiB takes several transactions, so clients may see some keys
-before the others. If the command is interrupted, run it again to write the rest. It works with etcd
-clusters too.`,
+before the others. Each Kubernetes object takes one, together with the objects that it owns. If the
+command is interrupted, run it again to write the rest. It works with etcd clusters too.`,
 		Example: "  dolmen import app.json\n  dolmen import app.json --overwrite --values --dry-run\n" +
 			"  dolmen import all.json --prefix /app/ --yes\n" +
 			"  dolmen import app.json --prefix /app/ --prune --overwrite\n" +
@@ -178,6 +178,11 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 	})
 }
 
+// loweredWarning explains transfer.Preview.Lowered.
+const loweredWarning = "Warning: the file comes from a cluster with a higher revision, so Kubernetes objects get " +
+	"lower resource versions (keys: %d). Programs that have used that cluster would see no more changes. " +
+	"After the import, restart each kube-apiserver, and then all controllers, schedulers and kubelets.\n"
+
 // printPreview prints the changes that the import would make, and hints on how to write the keys
 // that it would skip. It returns the counts of the keys, which must not be used after an error.
 func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file io.Reader) (transfer.Preview, error) {
@@ -211,6 +216,7 @@ func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file 
 		{preview.Outside, "Left out because they do not begin with the prefix: %d.\n"},
 		{preview.Spared, "Not deleted because they have a lease: %d.\n"},
 		{preview.Flagged, "Keys whose Consul flags are not imported: %d.\n"},
+		{preview.Lowered, loweredWarning},
 		{skipped[transfer.Exists], "Left alone because they exist: %d. To replace their values, add --overwrite.\n"},
 		{skipped[revert.Leased], "Left alone because they have a live lease: %d. Such keys can be locks, which would " +
 			"get two holders. To write them too, add --include-leased.\n"},
@@ -264,6 +270,7 @@ type importRecord struct {
 	Deleted      int   `json:"deleted,omitempty"`
 	Unchanged    int   `json:"unchanged"`
 	Skipped      int   `json:"skipped"`
+	Lowered      int   `json:"lowered_objects,omitempty"`
 	Transactions int   `json:"transactions"`
 	Revision     int64 `json:"revision,omitempty"`
 	Previous     int64 `json:"previous_revision,omitempty"`
@@ -293,9 +300,12 @@ func (c *importCall) printResult(preview transfer.Preview, r revert.Result) erro
 			text += "Other clients have written between these revisions. That command also takes back their changes " +
 				"below the prefix, so read its list.\n"
 		}
+		if preview.Lowered > 0 {
+			text += fmt.Sprintf(loweredWarning, preview.Lowered)
+		}
 	}
 	return c.format.Print(c.Stdout, importRecord{
-		Written: r.Restored, Deleted: r.Deleted, Unchanged: preview.Same, Skipped: r.Skipped,
+		Written: r.Restored, Deleted: r.Deleted, Unchanged: preview.Same, Skipped: r.Skipped, Lowered: preview.Lowered,
 		Transactions: r.Transactions, Revision: r.Revision, Previous: r.Previous, DryRun: c.dryRun,
 	}, text)
 }

@@ -88,6 +88,16 @@ func TestExportAndImport(t *testing.T) {
 	require.Empty(t, res.Kvs)
 }
 
+func TestImportWarnsOfLowerRevisions(t *testing.T) {
+	member, _ := startMember(t)
+	file := filepath.Join(t.TempDir(), "keys.json")
+	const export = `{"revision": 900, "keys": [{"key":"/t/secrets/n/s","value":"k8s:enc:aesgcm:v1:key1:x"}]}`
+	require.NoError(t, os.WriteFile(file, []byte(export), 0o600))
+
+	out, _ := run(t, member.Endpoints()[0], command.StatusOK, "import", file, "--yes")
+	require.Regexp(t, `(?s)restart each kube-apiserver.*Wrote 1 key.*restart each kube-apiserver`, out)
+}
+
 // TestImportWarnsOfOtherWriters: the command that takes an import back can reach further.
 func TestImportWarnsOfOtherWriters(t *testing.T) {
 	t.Parallel()

@@ -17,7 +17,7 @@ func countKeys(n int) string { return fmt.Sprint(n, " ", english.PluralWord(n, "
 // adviseOnRest says how to go on after err has stopped an undo or an import. It ends with the words
 // "repeat the command".
 func adviseOnRest(err error) string {
-	const unknown = "The keys of one more transaction may have been written. "
+	const unknown = "The keys of the transactions in flight may have been written. "
 	const removeCause = "To write the rest, first remove the cause, and then repeat the command"
 	switch {
 	case rpcerr.IsRefused(err), errors.As(err, new(*revert.NoRoomError)):

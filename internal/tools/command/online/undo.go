@@ -68,8 +68,8 @@ The command also skips these keys:
   - Keys that another client changes between the preview and the write.
 
 An undo of more than 100 keys or 1 MiB takes several transactions, so clients may see some changes
-before the others. If the command is interrupted, run it again with the revision that it has
-printed. It then writes the rest.
+before the others. Each Kubernetes object takes one, together with the objects that it owns. If the
+command is interrupted, run it again with the revision that it has printed. It then writes the rest.
 
 To go back to a state that the cluster has already compacted, set --backup to the target of the
 continuous backup.`,

@@ -1,12 +1,14 @@
 // Package revert compares the keys of a running cluster at two revisions, lists the versions of
 // keys, and writes earlier versions again. It uses only etcd's API, and its memory does not grow
-// with the number of keys, except in UserChanges.
+// with the number of keys, except in UserChanges and for Kubernetes objects.
 package revert
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -27,6 +29,11 @@ type Client struct {
 	// Serializable makes comparisons work without a quorum and without watches. A compacted
 	// revision is then reported as etcd's error, and not as a CompactedError.
 	Serializable bool
+
+	// Once a rate limit has refused a request, each request holds oneAtATime. Otherwise concurrent
+	// requests would compete for the rate, and some would lose until their timeout.
+	isAtRate   atomic.Bool
+	oneAtATime sync.Mutex
 }
 
 // Keys is a single key, or the range from Start to End if End is not empty.
@@ -90,9 +97,21 @@ func (c *Client) Revoke(ctx context.Context, id clientv3.LeaseID) (res *clientv3
 }
 
 // repeatAtRate calls request, and retries while a member refuses it because of a rate limit. A
-// retry is safe for writes too, because the member refuses a write before it proposes it. All
-// attempts together have c.Timeout. If the time ends during a pause, the error is the last refusal.
+// retry is safe for writes too, because the member refuses a write before it proposes it. The first
+// attempt has c.Timeout, and so have all retries together. If the time ends during a pause, the
+// error is the last refusal.
 func (c *Client) repeatAtRate(ctx context.Context, request func(context.Context) error) error {
+	if !c.isAtRate.Load() {
+		ctx, cancel := context.WithTimeout(ctx, c.Timeout)
+		defer cancel()
+		if err := request(ctx); !rpcerr.ExceedsRate(err) {
+			return err
+		}
+		c.isAtRate.Store(true)
+	}
+
+	c.oneAtATime.Lock()
+	defer c.oneAtATime.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	for {

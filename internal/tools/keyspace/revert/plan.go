@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 )
 
@@ -27,6 +28,7 @@ type Plan struct {
 	// the preview, and Kv is the key-value to restore, nil for a deletion. A compaction may remove
 	// the old values from the cluster before they are written.
 	kept    recordFile
+	objects objectSteps // the steps for Kubernetes objects, which are not in kept
 	skipped int
 	growth  Growth
 
@@ -102,10 +104,7 @@ func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
 		return fn(s)
 	}
 
-	// Store s.Before without its value. Write needs only the revision, to notice a later change.
-	p.kept.dir = p.Dir
-	before := &mvccpb.KeyValue{Key: s.Key(), ModRevision: s.Before.GetModRevision()}
-	if err := p.kept.add(&mvccpb.Event{PrevKv: before, Kv: s.After}); err != nil {
+	if err := p.keep(s); err != nil {
 		return err
 	}
 	p.growth.add(s.Change)
@@ -113,8 +112,18 @@ func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
 	return fn(s)
 }
 
+// keep stores a step for Write, which needs only the revision of s.Before, to notice a later change.
+func (p *Plan) keep(s Step) error {
+	p.kept.dir, p.objects.kept.dir = p.Dir, p.Dir
+	e := &mvccpb.Event{PrevKv: &mvccpb.KeyValue{Key: s.Key(), ModRevision: s.Before.GetModRevision()}, Kv: s.After}
+	if c, isObject := kubernetes.DescribeChange(s.Before, s.After); isObject {
+		return p.objects.add(c, e)
+	}
+	return p.kept.add(e)
+}
+
 // Close discards the steps.
-func (p *Plan) Close() error { return p.kept.close() }
+func (p *Plan) Close() error { return errors.Join(p.kept.close(), p.objects.kept.close()) }
 
 // checkLease decides whether a step is skipped because of a lease. The key must have a lease at the
 // preview (s.Before) or in the target (s.After, the state to write). A live lease requires
@@ -189,6 +198,20 @@ type Result struct {
 	Previous int64 `json:"previous_revision,omitempty"`
 }
 
+// add adds the result of other writes, which may have lower revisions.
+func (r *Result) add(other Result) {
+	if other.Transactions > 0 && (r.Transactions == 0 || other.Previous < r.Previous) {
+		r.Previous = other.Previous
+	}
+	r.Revision = max(r.Revision, other.Revision)
+	r.Transactions += other.Transactions
+	r.Restored += other.Restored
+	r.Deleted += other.Deleted
+	r.Skipped += other.Skipped
+}
+
+func (r *Result) countSteps() int { return r.Restored + r.Deleted + r.Skipped }
+
 const (
 	// MaxSteps and MaxStepBytes keep a transaction below etcd's default limits of 128 operations
 	// and 1.5 MiB.
@@ -201,66 +224,86 @@ const (
 // counts the steps written so far.
 //
 // A large plan takes several transactions, so clients may see some changes before the others. The
-// steps are written in the order of Add. If a prefix reaches its limit on keys, the remaining
-// deletions are written before the remaining puts.
+// steps are written in the order of Add, except that Kubernetes objects come last, each family in a
+// transaction of its own. If a prefix reaches its limit on keys, the remaining deletions are
+// written before the remaining puts.
 func (p *Plan) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
-	w := stepWriter{
-		client:       p.Client,
-		onSkip:       onSkip,
-		withoutLease: p.WithoutLease,
-		batchSize:    MaxSteps,
-		result:       Result{Skipped: p.skipped},
-	}
-	all := func(Step) bool { return true }
-	err := p.writeSteps(ctx, &w, 0, all)
-	if refusal.ReasonOf(err) != refusal.PrefixKeys {
-		return w.result, err
+	w := p.newWriter(onSkip)
+	err := p.writeSteps(ctx, w, 0, deletions|puts)
+
+	if refusal.ReasonOf(err) == refusal.PrefixKeys {
+		// Continue after the steps that w has written or skipped. If objects are among them, no step
+		// of p.kept remains.
+		handled := w.result.countSteps()
+
+		// The deletions make room. They need transactions of their own, because a member checks the
+		// limit by a transaction's puts alone.
+		if err = p.writeSteps(ctx, w, handled, deletions); err == nil {
+			err = p.writeSteps(ctx, w, handled, puts)
+		}
 	}
 
-	// A prefix has reached its limit on keys. Continue after the steps of p.kept that w has written
-	// or skipped. The steps that Add has skipped are not in p.kept.
-	skippedByWriter := w.result.Skipped - p.skipped
-	handled := w.result.Restored + w.result.Deleted + skippedByWriter
-
-	// Write the remaining deletions to make room, and then the remaining puts. The deletions need
-	// transactions of their own, because a member checks the limit by a transaction's puts alone.
-	isDeletion := func(s Step) bool { return s.After == nil }
-	isPut := func(s Step) bool { return s.After != nil }
-	if err := p.writeSteps(ctx, &w, handled, isDeletion); err != nil {
-		return w.result, err
-	}
-	err = p.writeSteps(ctx, &w, handled, isPut)
+	w.result.Skipped += p.skipped
 	return w.result, err
 }
 
-// writeSteps writes the steps of p.kept, beginning at the index first. It leaves out those for
-// which condition returns false. When it returns nil, w has no pending steps.
-func (p *Plan) writeSteps(ctx context.Context, w *stepWriter, first int, condition func(Step) bool) error {
+func (p *Plan) newWriter(onSkip func(Step)) *stepWriter {
+	return &stepWriter{client: p.Client, onSkip: onSkip, withoutLease: p.WithoutLease, batchSize: MaxSteps}
+}
+
+// stepKinds is a set of the two kinds of steps.
+type stepKinds int
+
+const (
+	deletions stepKinds = 1 << iota
+	puts
+)
+
+func (k stepKinds) include(isDeletion bool) bool {
+	return (isDeletion && k&deletions != 0) || (!isDeletion && k&puts != 0)
+}
+
+// writeSteps writes the wanted steps of p.kept, beginning at the index first, and then those of
+// p.objects. When it returns nil, w has no pending steps.
+func (p *Plan) writeSteps(ctx context.Context, w *stepWriter, first int, wanted stepKinds) error {
 	steps := p.kept.read()
 	for i := 0; ; i++ {
-		var e mvccpb.Event // the form in which p.kept stores a step
+		var e mvccpb.Event
 		more, err := steps.next(&e)
 		if err != nil {
 			return err
 		}
 		if !more {
-			return w.flush(ctx)
+			break
 		}
 
-		s := Step{Change: Change{Before: e.PrevKv, After: e.Kv}}
-		if i < first || !condition(s) {
+		if i < first || !wanted.include(e.Kv == nil) {
 			continue
 		}
-		if p.deletedSince[string(s.Key())] {
-			// Write counts on steps being handled in order.
-			if err := w.flush(ctx); err != nil {
-				return err
-			}
-			w.skip(s, Changed)
-		} else if err := w.add(ctx, s); err != nil {
+		if err := p.writeStep(ctx, w, &e); err != nil {
 			return err
 		}
 	}
+
+	if err := w.flush(ctx); err != nil {
+		return err
+	}
+	return p.writeObjects(ctx, w, wanted)
+}
+
+// writeStep passes a step to w. e has the form in which p.kept stores a step.
+func (p *Plan) writeStep(ctx context.Context, w *stepWriter, e *mvccpb.Event) error {
+	s := Step{Change: Change{Before: e.PrevKv, After: e.Kv}}
+	if !p.deletedSince[string(s.Key())] {
+		return w.add(ctx, s)
+	}
+
+	// Write counts on steps being handled in order.
+	if err := w.flush(ctx); err != nil {
+		return err
+	}
+	w.skip(s, Changed)
+	return nil
 }
 
 // stepWriter writes steps in transactions.
@@ -269,6 +312,7 @@ type stepWriter struct {
 	onSkip func(Step)
 	// withoutLease is Plan.WithoutLease.
 	withoutLease bool
+	isFamily     bool   // the steps are those of a kubernetes.Family
 	pending      []Step // for the next transaction
 	size         int    // the size of the keys and values in pending
 	batchSize    int    // how many steps one transaction has; it shrinks if the cluster accepts fewer operations
@@ -316,7 +360,10 @@ func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 	}
 	if written {
 		w.count(steps, revision)
-		return err // writeAlone can fail after its write
+		if err != nil || !w.isFamily { // writeAlone can fail after its write
+			return err
+		}
+		return w.announce(ctx, steps, revision)
 	}
 
 	// Nothing was written. Only these three causes can be traced to single steps.
@@ -350,6 +397,15 @@ func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 		w.skip(step, TooLarge)
 	}
 	return nil
+}
+
+// announce calls Client.Announce for the steps of a transaction.
+func (w *stepWriter) announce(ctx context.Context, steps []Step, revision int64) error {
+	var family []*mvccpb.KeyValue
+	for _, s := range steps {
+		family = append(family, s.After)
+	}
+	return w.client.Announce(ctx, family, revision, func(revision int64) { w.count(nil, revision) })
 }
 
 // writeTogether writes steps in one transaction. written is false if one of the keys has changed
@@ -429,11 +485,7 @@ func newWrite(key string, kv *mvccpb.KeyValue) clientv3.Op {
 
 // count adds the steps of a transaction, and its revision, to the result.
 func (w *stepWriter) count(steps []Step, revision int64) {
-	w.result.Transactions++
-	if w.result.Transactions == 1 {
-		w.result.Previous = revision - 1
-	}
-	w.result.Revision = revision
+	w.result.add(Result{Transactions: 1, Previous: revision - 1, Revision: revision})
 	for _, s := range steps {
 		if s.After == nil {
 			w.result.Deleted++

@@ -26,21 +26,32 @@ type fileReader struct {
 	loose response
 	// last is the last response of etcd so far.
 	last response
-	// prefixes has the prefix of each export that names one.
-	prefixes []string
+	origin
+}
+
+// origin is what a file tells about the cluster from which it comes.
+type origin struct {
+	prefixes []string // the prefix of each export that names one
+	revision int64    // the highest one in the file, 0 if it has none
+}
+
+// addRevision notes a revision of the file. It ignores a text that is no number.
+func (o *origin) addRevision(text string) {
+	revision, _ := strconv.ParseInt(text, 10, 64)
+	o.revision = max(o.revision, revision)
 }
 
 // readFile calls fn for each key of a file, in the file's order, after it has added the key to
 // lines. A file is a sequence of exports, responses of etcd, lists of keys, and single keys. So it
-// may be the output of cat or jq. prefixes has the prefix of each export that names one.
-func readFile(file io.Reader, lines keyLines, fn func(entry) error) (prefixes []string, err error) {
+// may be the output of cat or jq.
+func readFile(file io.Reader, lines keyLines, fn func(entry) error) (origin, error) {
 	s, err := newScanner(file)
 	if err != nil {
-		return nil, err
+		return origin{}, err
 	}
 	r := fileReader{scanner: s, fn: fn, lines: lines}
 	err = r.readAll()
-	return r.prefixes, err
+	return r.origin, err
 }
 
 func (r *fileReader) readAll() error {
@@ -88,7 +99,8 @@ func (r *fileReader) readTopObject() error {
 		case "dolmen_export":
 			return r.readVersion()
 		case "revision":
-			_, err = r.readNumber() // an import does not need the revision of the export
+			revision, err := r.readNumber()
+			r.addRevision(revision)
 			return err
 		case "prefix":
 			prefix, err := r.readString("the prefix as a text in quotes")
@@ -147,6 +159,7 @@ func (r *fileReader) addRecord(line int, record fields, res *response, isBare bo
 	}
 	if d == ofEtcd {
 		res.addRecord(line, record)
+		r.addRevision(record["mod_revision"].text)
 	}
 
 	e, reason := record.parse(d)

@@ -11,6 +11,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
 )
 
@@ -40,6 +41,7 @@ type Import struct {
 	plan    revert.Plan
 	preview Preview
 	lines   keyLines
+	objects int // the Kubernetes objects to write
 }
 
 // DeniedError says that the user lacks a permission for a key of the file.
@@ -74,6 +76,9 @@ type Preview struct {
 	Same                      int // keys that already have their value, and no lease to remove
 	Outside                   int // keys that do not begin with Import.Prefix
 	Flagged                   int // keys of Consul whose flags are not imported
+	// Lowered counts the Kubernetes objects to write if the file comes from a higher revision than the
+	// cluster has. Programs that have seen the higher one miss changes until they restart.
+	Lowered int
 	// Prefix is the longest prefix of all keys that are created, changed or deleted.
 	Prefix string
 }
@@ -90,7 +95,7 @@ const batchKeys, batchBytes = 1000, 4 << 20
 // any error, the Preview is incomplete: it counts only the keys that were handled before the error.
 func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step) error) (Preview, error) {
 	i.plan = revert.Plan{Client: i.Client, Leased: i.Leased, WithoutLease: i.WithoutLease, Dir: i.Dir}
-	i.lines = keyLines{}
+	i.lines, i.objects = keyLines{}, 0
 
 	var batch []*mvccpb.KeyValue
 	size, hasKeys := 0, false
@@ -99,7 +104,7 @@ func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step)
 		batch, size = nil, 0
 		return i.explainDenial(ctx, err, false)
 	}
-	exported, err := readFile(file, i.lines, func(e entry) error {
+	from, err := readFile(file, i.lines, func(e entry) error {
 		if !bytes.HasPrefix(e.Key, []byte(i.Prefix)) {
 			i.preview.Outside++
 			return ctx.Err() // such keys cause no request that would notice the end of ctx
@@ -126,6 +131,11 @@ func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step)
 		err = flush()
 	}
 
+	if from.revision > i.Revision {
+		i.preview.Lowered = i.objects
+	}
+
+	exported := from.prefixes
 	covers := func(prefix string) bool { return strings.HasPrefix(i.Prefix, prefix) }
 	switch {
 	case err != nil || !i.Prune:
@@ -191,6 +201,9 @@ func (i *Import) newStep(c revert.Change) revert.Step {
 func (i *Import) addStep(ctx context.Context, step revert.Step, fn func(revert.Step) error) error {
 	return i.plan.Add(ctx, step, func(s revert.Step) error {
 		i.preview.count(s)
+		if s.Skipped == "" && kubernetes.IsObject(s.After.GetValue()) {
+			i.objects++
+		}
 		return fn(s)
 	})
 }

@@ -52,9 +52,12 @@ func (r *fileReader) readResponseField(res *response, name string) error {
 	switch name {
 	case "kvs":
 		return r.readList(res)
-	case "header": // an import needs neither the IDs nor the revision
-		return r.readFields(func(string) error {
-			_, err := r.readNumberOrString()
+	case "header":
+		return r.readFields(func(name string) error {
+			value, err := r.readNumberOrString()
+			if name == "revision" {
+				r.addRevision(value.text)
+			}
 			return err
 		})
 	case "more":

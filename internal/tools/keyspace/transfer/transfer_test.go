@@ -67,6 +67,24 @@ func write(t *testing.T, i *transfer.Import) revert.Result {
 	return result
 }
 
+func TestLoweredObjects(t *testing.T) {
+	t.Parallel()
+	c := newClient(t)
+	put(t, c, "a", "")
+	const object = `{"key":"/t/secrets/n/s","value":"k8s:enc:aesgcm:v1:key1:x"}`
+	const ofEtcd = `{"key":"cw==","value":"azhzOmVuYzp4","mod_revision":%d}`
+	for file, want := range map[string]int{
+		`{"keys": [` + object + `, {"key":"b","value":""}], "revision": 3}`: 1,
+		`{"revision": 2, "keys": [` + object + `]}`:                         0,
+		`{"revision": 3, "keys": [{"key":"b","value":""}]}`:                 0,
+		fmt.Sprintf(`{"header":{"revision":3},"kvs":[`+ofEtcd+`]}`, 1):      1,
+		fmt.Sprintf(ofEtcd, 3):                                              1,
+	} {
+		p, _ := preview(t, &transfer.Import{Client: c}, file)
+		require.Equal(t, want, p.Lowered, file)
+	}
+}
+
 // TestRoundTrip: export and import give back random keys and values, also to a cluster with low
 // limits, and after an editor has saved the file in its own way.
 func TestRoundTrip(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"testing"
 	"time"
 
@@ -209,13 +210,42 @@ func TestRaceForPorts(t *testing.T) {
 	}
 }
 
-func TestFamilySharesTransaction(t *testing.T) {
+func TestEachFamilyHasItsTransaction(t *testing.T) {
+	r := newRegistry(t)
+	for i := range 40 {
+		r.put(fmt.Sprint("configmaps/n/", i), "", "")
+	}
+	r.put("deployments/n/web", "", "")
+	r.put("replicasets/n/new", ownedBy("deployments/n/web"), "")
+	r.put("jobs/n/last", "", "")
+	r.remove("namespaces", "configmaps", "deployments", "replicasets", "jobs")
+
+	result, err := r.prepare("").Write(t.Context(), Options{Sleep: instead(func() {})})
+	require.NoError(t, err)
+
+	stored, err := r.Get(t.Context(), "/registry/", clientv3.WithPrefix())
+	require.NoError(t, err)
+	created, configMaps := map[string]int64{}, map[int64]bool{}
+	for _, kv := range stored.Kvs {
+		folder := strings.Split(string(kv.Key), "/")[2]
+		created[folder] = max(created[folder], kv.CreateRevision)
+		if folder == "configmaps" {
+			configMaps[kv.CreateRevision] = true
+		}
+	}
+	require.Len(t, configMaps, 40)
+	require.Less(t, created["configmaps"], created["deployments"])
+	require.Equal(t, created["deployments"], created["replicasets"])
+	require.Less(t, created["deployments"], created["namespaces"])
+	require.Equal(t, stored.Header.Revision, result.Revision)
+}
+
+func TestLargeFamilyIsSplit(t *testing.T) {
 	writes := make([]kubernetes.Write, 3*revert.MaxSteps)
 	for i := range writes {
-		writes[i] = kubernetes.Write{Conditions: map[string]int64{fmt.Sprint(i): 0}, Follows: i > 90}
+		writes[i] = kubernetes.Write{Conditions: map[string]int64{fmt.Sprint(i): 0}}
 	}
-	require.Equal(t, 90, measureBatch(writes))
-	require.Equal(t, revert.MaxSteps, measureBatch(writes[90:]))
+	require.Equal(t, revert.MaxSteps, measureBatch(writes))
 }
 
 // Nothing proves the key of the only Secret. The undo writes it once, and nothing beside it.

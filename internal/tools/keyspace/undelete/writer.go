@@ -5,8 +5,10 @@ import (
 	"errors"
 	"maps"
 	"slices"
+	"sync"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
@@ -24,6 +26,7 @@ const maxPlanAge = 20 * time.Second
 type writer struct {
 	client *revert.Client
 
+	mu         sync.Mutex // guards the other fields while families are written
 	result     Result
 	written    map[string]int  // how often each object was brought back, by key
 	isRestored map[string]bool // the keys in result.Restored
@@ -70,11 +73,34 @@ func (w *writer) dropRestored(keys []string) {
 	})
 }
 
-// write commits writes in their order. It stops with errOutdated if a new plan is needed.
+// write commits writes in their order, each family in a transaction of its own. It stops with
+// errOutdated if a new plan is needed.
 func (w *writer) write(ctx context.Context, writes []kubernetes.Write) error {
-	began := time.Now()
+	var families [][]kubernetes.Write
+	for i, write := range writes {
+		if i == 0 || !write.Follows {
+			families = append(families, nil)
+		}
+		families[len(families)-1] = append(families[len(families)-1], write)
+	}
+	isIndependent := func(i int) bool {
+		return !slices.ContainsFunc(families[i], func(w kubernetes.Write) bool { return !w.IsIndependent })
+	}
+
+	outdated := time.Now().Add(maxPlanAge)
+	err := revert.WriteInTurns(ctx, len(families), isIndependent, func(ctx context.Context, i int) error {
+		return w.writeFamily(ctx, families[i], outdated)
+	})
+	if err != nil {
+		w.conflicts++
+	}
+	return err
+}
+
+// writeFamily commits a family, in one transaction if it fits. It begins none after a time.
+func (w *writer) writeFamily(ctx context.Context, writes []kubernetes.Write, outdated time.Time) error {
 	for len(writes) > 0 {
-		if time.Since(began) > maxPlanAge {
+		if time.Now().After(outdated) {
 			return errOutdated
 		}
 
@@ -85,34 +111,24 @@ func (w *writer) write(ctx context.Context, writes []kubernetes.Write) error {
 			err = w.commit(ctx, writes[:n])
 		}
 		if err != nil {
-			w.conflicts++
 			return err
 		}
-		writes, w.conflicts = writes[n:], 0
+		writes = writes[n:]
 	}
 	return nil
 }
 
-// measureBatch returns how many of the first writes go into one transaction. It splits a family of
-// writes only if that is too large by itself.
+// measureBatch returns how many of the first writes fit into one transaction.
 func measureBatch(writes []kubernetes.Write) int {
 	conditions := map[string]int64{} // each put has one
-	bytes, familyStart := 0, 0
+	bytes := 0
 	for i, w := range writes {
-		if !w.Follows {
-			familyStart = i
-		}
 		maps.Copy(conditions, w.Conditions)
 		for _, put := range w.Puts {
 			bytes += 2*len(put.Key) + len(put.Value)
 		}
-
-		switch isFull := len(conditions) > revert.MaxSteps || bytes > revert.MaxStepBytes; {
-		case i == 0:
-		case isFull && familyStart == 0:
+		if i > 0 && (len(conditions) > revert.MaxSteps || bytes > revert.MaxStepBytes) {
 			return i
-		case isFull:
-			return familyStart
 		}
 	}
 	return len(writes)
@@ -149,7 +165,7 @@ func (w *writer) commit(ctx context.Context, writes []kubernetes.Write) error {
 		}
 		if res.Txn().Succeeded {
 			w.count(writes, res.Txn().Header.Revision)
-			return nil
+			return w.announce(ctx, writes, res.Txn().Header.Revision)
 		}
 		failed = conditions
 	}
@@ -191,8 +207,21 @@ func (w *writer) mergeBitmaps(
 	return revisions, puts, nil
 }
 
+// announce calls revert.Client.Announce for the writes of a transaction.
+func (w *writer) announce(ctx context.Context, writes []kubernetes.Write, revision int64) error {
+	var family []*mvccpb.KeyValue
+	for _, write := range writes {
+		for _, put := range write.Puts {
+			family = append(family, &mvccpb.KeyValue{Key: []byte(put.Key), Value: put.Value})
+		}
+	}
+	return w.client.Announce(ctx, family, revision, func(revision int64) { w.count(nil, revision) })
+}
+
 func (w *writer) count(writes []kubernetes.Write, revision int64) {
-	w.result.Revision, w.quietFor = revision, 0
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.result.Revision, w.quietFor, w.conflicts = max(w.result.Revision, revision), 0, 0
 	for _, write := range writes {
 		for _, put := range write.Puts {
 			if put.Object == "" {
