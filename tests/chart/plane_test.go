@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"os"
 	"os/exec"
 	"strings"
 	"testing"
@@ -105,9 +106,17 @@ func (c *controlPlane) startAPIServer(cert, key string, flags ...string) {
 		"--service-account-issuer="+c.url, "--service-account-key-file="+cert,
 		"--service-account-signing-key-file="+key, "--service-cluster-ip-range=10.96.0.0/16",
 		"--enable-priority-and-fairness=false")
-	start := func() *proc.Process { return c.start(program(c.t, "kubernetes/bin/kube-apiserver"), flags...) }
+	start := func() *proc.Process { return c.start(apiServerPath(c.t), flags...) }
 	c.apiServer = &restartable{start(), start}
 	c.awaitAPIServer()
+}
+
+// apiServerPath returns the program in KUBE_APISERVER, or else the installed one.
+func apiServerPath(t *testing.T) string {
+	if path := os.Getenv("KUBE_APISERVER"); path != "" {
+		return path
+	}
+	return program(t, "kubernetes/bin/kube-apiserver")
 }
 
 func (c *controlPlane) awaitAPIServer() {
@@ -115,9 +124,10 @@ func (c *controlPlane) awaitAPIServer() {
 }
 
 // startControllers starts kube-controller-manager or kube-scheduler.
-func (c *controlPlane) startControllers(name string, flags ...string) {
-	c.start(program(c.t, "kubernetes/bin/"+name), append(flags, "--kubeconfig="+c.writeConfig(c.t.TempDir(), "default"),
-		"--secure-port=0", "--kube-api-qps=200", "--kube-api-burst=400")...)
+func (c *controlPlane) startControllers(name string, flags ...string) *proc.Process {
+	flags = append(flags, "--kubeconfig="+c.writeConfig(c.t.TempDir(), "default"),
+		"--secure-port=0", "--kube-api-qps=200", "--kube-api-burst=400")
+	return c.start(program(c.t, "kubernetes/bin/"+name), flags...)
 }
 
 // start runs a program until the test ends.

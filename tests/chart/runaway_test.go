@@ -27,7 +27,7 @@ const (
 	runawayLimit, runawayQuota = 2 << 20, 16 << 20
 	runawayObjectBytes         = 100 << 10
 
-	limitsSection = "Limit each namespace"
+	limitsSection, tenantsSection = "Limit each namespace", "Several control planes"
 )
 
 // runawayCluster is a kube-apiserver on a member with a configuration file.
@@ -139,6 +139,52 @@ func TestRunawayNamespace(t *testing.T) {
 	require.NotNil(t, wide)
 	c.setRules(documentedRules(t) + ", " + wide[1] + "objects.io" + wide[2])
 	require.ErrorContains(t, c.create("objects.io", "refused"), "prefix /registry/objects.io/ has no room")
+}
+
+// TestRunawayLeases: with the documented rules for namespaces and for tenants, large Leases do not
+// fill the store.
+func TestRunawayLeases(t *testing.T) {
+	t.Parallel()
+	c := startRunawayCluster(t)
+	_, forTenants, found := strings.Cut(strings.Join(readCommand(t, tenantsSection, 0), " "), "--prefix-limits=")
+	require.True(t, found)
+
+	for _, rules := range []string{documentedRules(t), strings.Trim(forTenants, "' ")} {
+		c.setRules(rules)
+		var err error
+		for i := 0; i < runawayQuota/runawayObjectBytes && err == nil; i++ {
+			err = c.call(http.MethodPost, groupPath("coordination.k8s.io", "default", "leases"), object{
+				"metadata": object{"generateName": "a-"},
+				"spec":     object{"holderIdentity": strings.Repeat("x", runawayObjectBytes)},
+			}, nil)
+		}
+		require.Regexp(t, "prefix /registry/leases/(default/)? has no room for new keys", err)
+		c.must(http.MethodPost, pathOf("default", "configmaps", ""), object{"metadata": object{"generateName": "a-"}}, nil)
+	}
+}
+
+// TestRunawayRate: the documented rate slows a flood of one kind, and spares the others.
+func TestRunawayRate(t *testing.T) {
+	t.Parallel()
+	c := startRunawayCluster(t)
+	c.defineWidgets("objects.io")
+	c.must(http.MethodPost, groupPath("coordination.k8s.io", "kube-node-lease", "leases"),
+		object{"metadata": object{"name": "node"}}, nil)
+	rule := regexp.MustCompile("`(/registry/)kyverno.io(/=\\w+):\\d+/s`").FindStringSubmatch(readText(t, root+storePage))
+	require.NotNil(t, rule)
+	c.setRules(documentedRules(t) + ", " + rule[1] + "objects.io" + rule[2] + ":1/s") // a busy machine exceeds this too
+
+	refused := 0
+	for range 30 {
+		err := c.call(http.MethodPost, widgetsPath("objects.io", "default"),
+			object{"apiVersion": "objects.io/v1", "kind": "Widget", "metadata": object{"generateName": "a-"}}, nil)
+		if err != nil {
+			require.ErrorContains(t, err, `"code":500`)
+			refused++
+			c.checkOthers()
+		}
+	}
+	require.Positive(t, refused)
 }
 
 // TestRunawayRulesPassStatus: "dolmen status" has no remark on the documented rules and quota.
