@@ -31,9 +31,11 @@ type Report struct {
 	// Date is the day of the run.
 	Date string `json:"date"`
 	// Etcd is the version of etcd that the benchmarks build.
-	Etcd    string  `json:"etcd"`
-	Machine Machine `json:"machine"`
-	Rounds  int     `json:"rounds"`
+	Etcd string `json:"etcd"`
+	// Kubernetes is the version of kube-apiserver, if one took part.
+	Kubernetes string  `json:"kubernetes,omitempty"`
+	Machine    Machine `json:"machine"`
+	Rounds     int     `json:"rounds"`
 	// Conditions are sentences that describe what was the same for all subjects.
 	Conditions []string `json:"conditions"`
 	// Subjects are the names of what was measured, in the order of the columns. One of them is

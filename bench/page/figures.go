@@ -39,7 +39,7 @@ const (
 // tables returns the tables of REPORT.md.
 func tables() []table {
 	return slices.Concat(failoverTables(), distanceTables(), rentedTables(), lightTables(), heavyTables(),
-		limitTables(), scaleTables())
+		limitTables(), scaleTables(), []table{apiServerWaits})
 }
 
 func failoverTables() []table {

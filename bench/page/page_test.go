@@ -113,7 +113,7 @@ func TestSummariesShowFiguresOfTheReport(t *testing.T) {
 		require.True(t, slices.ContainsFunc(tables(), func(t table) bool { return has(t.figures, f) }), f.label)
 	}
 	for _, r := range reasons() {
-		require.True(t, has(overview, r.figure), r.name)
+		require.True(t, has(overview, r.figure) || has(apiServerJobs.figures, r.figure), r.name)
 	}
 }
 
@@ -173,10 +173,11 @@ func TestSetupNamesEachProcessorAndKernel(t *testing.T) {
 		"* Xeon, linux 6: [Overload](#overload)\n* Xeon, linux 7: [Failover](#failover), "+mixed)
 }
 
-// Only the slow disk is a reason after a single round.
+// Only imposed waits are reasons after a single round.
 func TestReasons(t *testing.T) {
 	t.Parallel()
 	r := measure.NewReport("requests", time.Now(), 1, measure.Reference, ours)
+	r.Kubernetes = "1.38.0"
 	addRound := func() {
 		for _, reason := range reasons() {
 			r.Add(reason.group, measure.Reference, measure.Figure{Name: reason.name, Unit: "ms", Value: 500})
@@ -187,6 +188,11 @@ func TestReasons(t *testing.T) {
 	addRound()
 	require.Contains(t, reports{r}.renderReasons(english), "the median put takes 2.00 ms instead of 500 ms")
 	require.NotContains(t, reports{r}.renderReasons(english), "failover")
+	for _, claim := range []string{
+		reports{r}.renderReasons(english), reports{r}.renderReasons(chinese), reports{r}.renderAPIServer(),
+	} {
+		require.Contains(t, claim, "kube-apiserver 1.38.0")
+	}
 
 	for range reasonRounds - 1 {
 		addRound()

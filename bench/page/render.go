@@ -51,6 +51,8 @@ func (all reports) render(name string, lang language) (string, error) {
 		return all.renderControls(), nil
 	case "reasons":
 		return all.renderReasons(lang), nil
+	case apiServerJobs.name:
+		return all.renderAPIServer(), nil
 	case "overview":
 		return all.renderOverview()
 	}

@@ -18,6 +18,7 @@ type section struct {
 // sections lists where the figures of each report stand, in the order of the manual.
 var sections = []section{
 	{"[Failover](#failover)", []string{"failover"}},
+	{"[Through kube-apiserver](#through-kube-apiserver)", []string{"apiserver"}},
 	{"[Across zones and regions](#across-zones-and-regions)", []string{"distance"}},
 	{"[Rented machines](#rented-machines)", []string{"rented"}},
 	{"[A small cluster](#a-small-cluster)", []string{"costs", "ordinary"}},

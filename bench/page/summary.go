@@ -63,18 +63,22 @@ func (all reports) renderOverview() (string, error) {
 const reasonRounds = 3
 
 // hasEnoughRounds reports whether the READMEs may show a row. The put on a slow disk needs only one
-// round: it is already a median, and shows whether a put waits for an imposed delay.
+// round: it is already a median, and shows whether a put waits for an imposed delay. So do the 50
+// lists at kube-apiserver.
 func hasEnoughRounds(row *measure.Row) bool {
 	rounds := min(len(row.Values[ours]), len(row.Values[measure.Reference]))
-	return rounds >= reasonRounds || rounds > 0 && row.Name == goals.SlowDiskPut
+	return rounds >= reasonRounds || (rounds > 0 && (row.Name == goals.SlowDiskPut || row.Name == createAndList))
 }
 
-// reason is a row of the overview with which the READMEs begin. Its text has places for Dolmen's
-// value and for etcd's.
+// reason is a row of docs/performance.md with which the READMEs begin. Its text has places for
+// Dolmen's value and for etcd's, and may have versionPlace.
 type reason struct {
 	figure
 	words text
 }
+
+// versionPlace stands for the version of Kubernetes that was measured.
+const versionPlace = "{version}"
 
 // reasons returns the reasons, the strongest first.
 func reasons() []reason {
@@ -83,6 +87,12 @@ func reasons() []reason {
 			"**Fast failover.** When the leader's process dies, writes pause for %s instead of %s. If the leader's\n" +
 				"  whole machine fails, writes still pause for the election timeout.",
 			"**快速故障切换。** 领导者进程终止时，写入只暂停 %s，而 etcd 为 %s。领导者所在的整台机器失效时，仍需等待选举超时。",
+		}},
+		{figure{group: apiServer, name: createAndList}, text{
+			"**Kubernetes waits less for consistent reads.** Through kube-apiserver {version}, creating a ConfigMap and then\n" +
+				"  listing the pods, 50 times, takes %s instead of %s. [Many other jobs](docs/performance.md#kubernetes) take as long as on etcd.",
+			"**Kubernetes 的一致性读取等待更少。** 通过 kube-apiserver {version} 创建一个 ConfigMap 后列出 Pod，重复 50 次只需 %s，" +
+				"而 etcd 为 %s。[许多其他操作](docs/performance.md#kubernetes)的耗时与 etcd 相同。",
 		}},
 		{figure{group: goals.Rented, name: goals.SlowDiskPut}, text{
 			"**A follower's slow disk does not stall its clients.** At a follower whose disk needs 200 ms per operation,\n" +
@@ -104,7 +114,8 @@ func (all reports) renderReasons(lang language) string {
 	for _, r := range reasons() {
 		if row := all.findRow(r.figure); row != nil && hasEnoughRounds(row) {
 			dolmen, etcd := formatMedian(row, ours), formatMedian(row, measure.Reference)
-			items = append(items, fmt.Sprintf("* "+r.words[lang]+"\n", dolmen, etcd))
+			words := strings.ReplaceAll(r.words[lang], versionPlace, all.findReport(r.figure).Kubernetes)
+			items = append(items, fmt.Sprintf("* "+words+"\n", dolmen, etcd))
 		}
 	}
 	return strings.Join(items, "")

@@ -6,5 +6,6 @@
 // rights of root. A stand-in takes the place of scheduler, kubelet, DNS, kube-proxy and volumes.
 //
 // TestRunaway* and TestUndelete test Dolmen as the store of such a control plane, on the loopback
-// interface. They also need the tags runaway and undelete.
+// interface. They also need the tags runaway and undelete. TestJobs, with the tag jobs, compares
+// Dolmen with etcd in that role. KUBE_APISERVER may name another kube-apiserver.
 package chart

@@ -1,4 +1,4 @@
-//go:build chart && (outages || runaway || undelete)
+//go:build chart && (jobs || outages || runaway || undelete)
 
 package chart
 

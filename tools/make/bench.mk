@@ -15,11 +15,14 @@ RENTED_BASELINE ?= dd16c712
 # How long each run of `make bench-goals` lasts; empty is as long as its goal needs.
 DURATION ?=
 
+# The kube-apiserver of `make bench-apiserver`.
+KUBE_APISERVER ?= bin/programs/kubernetes/bin/kube-apiserver
+
 # The parts of `make bench-pages`, each with its file in bench/reports.
-PARTS   ?= failover distance rented costs heap kubernetes burst variants requests engines memory targets latency ordinary steady large restarts scale replicas aging wear
+PARTS   ?= failover apiserver distance rented costs heap kubernetes burst variants requests engines memory targets latency ordinary steady large restarts scale replicas aging wear
 
 .PHONY: bench bench-large bench-packages bench-console bench-floods bench-growth bench-aging bench-scale bench-small-machines bench-profiles bench-width
-.PHONY: bench-goals bench-failover bench-distance bench-rented bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
+.PHONY: bench-goals bench-apiserver bench-failover bench-distance bench-rented bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
 
 # DOLMEN_BINARY is measured instead of a new build, and ROCKSDB_BINARY and ETCD_BINARY likewise.
 BENCH_DOLMEN = $(abspath $(or $(DOLMEN_BINARY),$(OUT)/bench-dolmen))
@@ -84,6 +87,10 @@ bench-prefixes: ## the share of --prefix-limits in a put, and whether one of 1,0
 bench-failover: ## the pause and the failed writes when the leader is killed or frozen, in turns with etcd; 4 minutes; ARGS="-kills 9" takes fewer rounds
 	cd tests && $(GO) test -timeout 30m -run '^$$' -bench . -benchtime 1x ./failover -args $(ARGS)
 
+bench-apiserver: ## jobs through a real kube-apiserver, in turns with etcd; fails if a goal is missed; needs micromamba; 3 minutes; KUBE_APISERVER names another program, ARGS="-rounds 3" takes more rounds
+	.ci/chart-programs helm
+	cd tests && KUBE_APISERVER="$(abspath $(KUBE_APISERVER))" $(GO) test -tags chart,jobs -count=1 -v -timeout 60m ./chart -run '^TestJobs$$' -args $(ARGS)
+
 bench-distance: ## requests with round trips of 2 and 40 ms between the members, on full lines and after restarts, in turns with etcd; needs root; 5 minutes
 	cd tests && $(GO) test -timeout 30m -run '^$$' -bench 'Distance/$(SCENARIO)' -benchtime 1x ./distance -args $(ARGS)
 
@@ -120,6 +127,7 @@ bench-profiles: ## how our server's CPU time of a request divides among its part
 SUITE_BENCH = $(GO) -C bench build -o "$(abspath $(OUT))/bench-suite" ./page/suite && \
 	DOLMEN_BINARY="$(BENCH_DOLMEN)" ETCD_BINARY="$(BENCH_ETCD)" $(OUT)/bench-suite
 PART_failover = $(SUITE_BENCH) -name failover
+PART_apiserver = $(SUITE_BENCH) -name apiserver -kube-apiserver "$(abspath $(KUBE_APISERVER))"
 PART_distance = $(SUITE_BENCH) -name distance
 PART_rented = $(RENTED_BENCH) -baseline $(OUT)/bench-baseline
 PART_costs = $(REQUESTS_BENCH) -before $(OUT)/bench-goals-before \
