@@ -66,7 +66,7 @@ func TestJobs(t *testing.T) {
 	rows := &harness.Rows{}
 	for range *jobRounds {
 		for _, kind := range []harness.Kind{harness.Etcd, harness.Dolmen} {
-			require.True(t, t.Run(kind.String(), func(t *testing.T) { doJobs(t, kind, rows) }))
+			require.True(t, t.Run(kind.String(), func(round *testing.T) { doJobs(t, round, kind, rows) }))
 		}
 	}
 	rows.Save(t, *rowsFile)
@@ -108,14 +108,17 @@ type jobCluster struct {
 	*controlPlane
 	members *harness.Cluster
 	rows    *harness.Rows
+	// benchmark gets the errors after which the jobs can go on.
+	benchmark *testing.T
 }
 
 // doJobs adds one round of a kind of store to rows.
-func doJobs(t *testing.T, kind harness.Kind, rows *harness.Rows) {
-	c := &jobCluster{rows: rows, members: harness.StartCluster(t, kind, 3, harness.ClusterOptions{
+func doJobs(benchmark, t *testing.T, kind harness.Kind, rows *harness.Rows) {
+	c := &jobCluster{rows: rows, benchmark: benchmark}
+	c.members = harness.StartCluster(t, kind, 3, harness.ClusterOptions{
 		Options:   harness.Options{Env: []string{"ETCD_VERIFY="}}, // its checks would slow down etcd
 		Heartbeat: 100 * time.Millisecond, Election: time.Second,
-	})}
+	})
 	authority := servertest.NewAuthority(t, "kubernetes")
 	start := func(members ...*harness.Server) {
 		var urls []string
@@ -144,6 +147,7 @@ func doJobs(t *testing.T, kind harness.Kind, rows *harness.Rows) {
 }
 
 func (c *jobCluster) add(name, unit string, value float64) {
+	c.benchmark.Logf("%s: %s: %.4g %s", c.members.Kind, name, value, unit)
 	c.rows.Add(c.members.Kind.String(), jobsGroup, name, unit, value)
 }
 
@@ -194,36 +198,45 @@ func (c *jobCluster) sumMetric(pattern string) (sum float64) {
 
 const (
 	leasesPath = "/apis/coordination.k8s.io/v1/namespaces/default/leases"
-	busyLeases = 100
+	// busyLeases each have a writer, so that a slow call does not hold up the others.
+	busyLeases = 10
 )
 
-// besideWrites renews Leases at a rate per second while a job runs. It returns the time of the
-// slowest renewal, whether that has succeeded or not.
-func (c *jobCluster) besideWrites(rate int, job func()) (slowest time.Duration) {
+// besideWrites is renewLeases for a job that must not hold up the writes.
+func (c *jobCluster) besideWrites(rate int, job func()) {
+	began := time.Now()
+	writes := len(c.renewLeases(rate, job))
+	if due := float64(rate) * time.Since(began).Seconds(); float64(writes+busyLeases) < 0.9*due {
+		c.benchmark.Errorf("%s: the machine is too busy: it has done %d of %.0f writes", c.members.Kind, writes, due)
+	}
+}
+
+// renewLeases renews Leases at a rate per second while a job runs. It returns the time of each
+// renewal, whether that has succeeded or not.
+func (c *jobCluster) renewLeases(rate int, job func()) []time.Duration {
 	ctx, stop := context.WithCancel(c.t.Context())
-	var writing sync.WaitGroup
-	defer writing.Wait()
 	defer stop()
 
-	// Each Lease has its own writer, so that a slow call does not hold up the others.
-	var mu sync.Mutex
+	var writing sync.WaitGroup
+	times := make([][]time.Duration, busyLeases)
 	interval, began := time.Second/time.Duration(rate), time.Now()
 	for i := range busyLeases {
 		writing.Go(func() {
 			for n := i; deadline.Sleep(ctx, time.Until(began.Add(time.Duration(n)*interval))); n += busyLeases {
 				sent := time.Now()
 				renewal := object{"spec": object{"renewTime": sent.UTC().Format("2006-01-02T15:04:05.000000Z")}}
-				if err := c.call(http.MethodPatch, fmt.Sprint(leasesPath, "/busy-", i), renewal, nil); err != nil {
-					c.t.Log(err)
+				if c.call(http.MethodPatch, fmt.Sprint(leasesPath, "/busy-", i), renewal, nil) != nil {
+					fmt.Println("a renewal has failed after", time.Since(sent))
 				}
-				mu.Lock()
-				slowest = max(slowest, time.Since(sent))
-				mu.Unlock()
+				times[i] = append(times[i], time.Since(sent))
 			}
 		})
 	}
+
 	job()
-	return // the writers set slowest until they have ended
+	stop()
+	writing.Wait()
+	return slices.Concat(times...)
 }
 
 // runKubectl applies 60 new objects, and prints all 261 ConfigMaps.
@@ -265,12 +278,12 @@ func findLeader(t *testing.T, members *harness.Cluster) (leader int) {
 // killLeader adds the time of the slowest call around the death of the leader.
 func (c *jobCluster) killLeader() {
 	leader := findLeader(c.t, c.members)
-	slowest := c.besideWrites(50, func() {
+	times := c.renewLeases(50, func() {
 		deadline.Sleep(c.t.Context(), 500*time.Millisecond)
 		c.members.Members[leader].Kill()
 		deadline.Sleep(c.t.Context(), 2*time.Second)
 	})
-	c.add(slowestCall, "s", slowest.Seconds())
+	c.add(slowestCall, "s", slices.Max(times).Seconds())
 	c.members.Restart(leader)
 }
 
