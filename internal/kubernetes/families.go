@@ -19,8 +19,8 @@ type Change struct {
 	turn     int
 	isSerial bool  // it must not be written at the same time as another object of its turn
 	created  int64 // the revision, only of an encrypted object
-	// names has the UIDs and the key by which other objects can refer to this one. needs has its own
-	// references: to its owners, to the claim of a volume, and to the addresses of a Service.
+	// names has the UIDs and the key by which other objects can refer to this one. needs has its
+	// own references: to its owners, to the claim of a volume, and to the addresses of a Service.
 	names, needs []string
 }
 

@@ -49,8 +49,8 @@ type Write struct {
 	Conditions map[string]int64
 	// Delay is the sum of the pauses before this write. Writes with the same delay are a wave.
 	Delay time.Duration
-	// Follows is true if the write should share a transaction with the previous one. Such writes are
-	// a family.
+	// Follows is true if the write should share a transaction with the previous one. Such writes
+	// are a family.
 	Follows bool
 	// IsIndependent is true if the write need not wait for earlier families.
 	IsIndependent bool

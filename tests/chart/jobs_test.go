@@ -50,7 +50,7 @@ const (
 const (
 	maxReadWait      = 10 // milliseconds
 	maxRebuiltCaches = 2
-	// maxApplyShare is relative to etcd. It holds since Kubernetes 1.38, whose GETs wait like lists.
+	// maxApplyShare is relative to etcd. It holds since Kubernetes 1.38, whose GETs also wait.
 	maxApplyShare, applyGoalSince = 0.5, 38
 )
 

@@ -159,7 +159,8 @@ func TestRunawayLeases(t *testing.T) {
 			}, nil)
 		}
 		require.Regexp(t, "prefix /registry/leases/(default/)? has no room for new keys", err)
-		c.must(http.MethodPost, pathOf("default", "configmaps", ""), object{"metadata": object{"generateName": "a-"}}, nil)
+		c.must(http.MethodPost, pathOf("default", "configmaps", ""),
+			object{"metadata": object{"generateName": "a-"}}, nil)
 	}
 }
 
@@ -170,7 +171,8 @@ func TestRunawayRate(t *testing.T) {
 	c.defineWidgets("objects.io")
 	c.must(http.MethodPost, groupPath("coordination.k8s.io", "kube-node-lease", "leases"),
 		object{"metadata": object{"name": "node"}}, nil)
-	rule := regexp.MustCompile("`(/registry/)kyverno.io(/=\\w+):\\d+/s`").FindStringSubmatch(readText(t, root+storePage))
+	rule := regexp.MustCompile("`(/registry/)kyverno.io(/=\\w+):\\d+/s`").
+		FindStringSubmatch(readText(t, root+storePage))
 	require.NotNil(t, rule)
 	c.setRules(documentedRules(t) + ", " + rule[1] + "objects.io" + rule[2] + ":1/s") // a busy machine exceeds this too
 

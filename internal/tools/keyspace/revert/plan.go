@@ -112,7 +112,7 @@ func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
 	return fn(s)
 }
 
-// keep stores a step for Write, which needs only the revision of s.Before, to notice a later change.
+// keep stores a step for Write. That needs only the revision of s.Before, to notice a later change.
 func (p *Plan) keep(s Step) error {
 	p.kept.dir, p.objects.kept.dir = p.Dir, p.Dir
 	e := &mvccpb.Event{PrevKv: &mvccpb.KeyValue{Key: s.Key(), ModRevision: s.Before.GetModRevision()}, Kv: s.After}
@@ -232,8 +232,8 @@ func (p *Plan) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 	err := p.writeSteps(ctx, w, 0, deletions|puts)
 
 	if refusal.ReasonOf(err) == refusal.PrefixKeys {
-		// Continue after the steps that w has written or skipped. If objects are among them, no step
-		// of p.kept remains.
+		// Continue after the steps that w has written or skipped. If objects are among them, no
+		// step of p.kept remains.
 		handled := w.result.countSteps()
 
 		// The deletions make room. They need transactions of their own, because a member checks the

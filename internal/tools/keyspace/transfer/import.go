@@ -76,8 +76,8 @@ type Preview struct {
 	Same                      int // keys that already have their value, and no lease to remove
 	Outside                   int // keys that do not begin with Import.Prefix
 	Flagged                   int // keys of Consul whose flags are not imported
-	// Lowered counts the Kubernetes objects to write if the file comes from a higher revision than the
-	// cluster has. Programs that have seen the higher one miss changes until they restart.
+	// Lowered counts the Kubernetes objects to write if the file comes from a higher revision than
+	// the cluster has. Programs that have seen the higher one miss changes until they restart.
 	Lowered int
 	// Prefix is the longest prefix of all keys that are created, changed or deleted.
 	Prefix string
