@@ -159,6 +159,8 @@ func exceptions() map[string]string {
 		"internal/watch/model_test.go:client.read":                     "paces the load; nothing waits for it",
 		"browser/overview_test.go:TestOverview":                        "lets the charts fill for the screenshots",
 		"browser/overview_test.go:useCluster":                          "paces the load; nothing waits for it",
+		"chart/jobs_test.go:jobCluster.killLeader":                     "measures the calls of a fixed period",
+		"chart/jobs_test.go:jobCluster.compactAndKill":                 "kube-apiserver does not show that no rebuild is to come",
 		"large/capacity.go:store.probeCompaction":                      "paces the load; nothing waits for it",
 		"load/load_test.go:TestSlowRequests":                           "imitates a slow server",
 		"load/load_test.go:TestRate":                                   "imitates a slow server",
