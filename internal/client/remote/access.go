@@ -50,6 +50,9 @@ type Access struct {
 	FlagPrefix string
 	// WithoutGRPC has the endpoints that a gRPC client leaves out, unless it has no others.
 	WithoutGRPC []string
+	// AwaitsRate makes the calls and watches of a gRPC client wait while a limit on the rate
+	// refuses them. If their context ends first, they fail with the refusal.
+	AwaitsRate bool
 	// Browser carries all requests of the console of a member. It is nil for all other tools.
 	Browser Browser
 
@@ -245,6 +248,11 @@ func (a *Access) ClientConfig() (cfg clientv3.Config, err error) {
 		hasToken := a.Token != "" && a.Token != protocol.StatusMark // the mark is no secret
 		guard := callGuard{hasUser: hasToken || cfg.Username != ""}
 		cfg.DialOptions = append(cfg.DialOptions, grpc.WithPerRPCCredentials(guard))
+	}
+
+	if a.AwaitsRate {
+		cfg.DialOptions = append(cfg.DialOptions, grpc.WithChainUnaryInterceptor(invokeAtRate),
+			grpc.WithChainStreamInterceptor(openAtRate))
 	}
 
 	// A console that a member serves reaches this member in memory, and the other members with this

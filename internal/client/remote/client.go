@@ -14,6 +14,8 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
 
 // Client asks the members of a cluster.
@@ -22,6 +24,9 @@ type Client struct {
 	HTTP   *http.Client
 	URLs   []string // of the endpoints; RequestJSON moves the one that has answered to the front
 	Token  string
+	// RenewToken, if not nil, returns a new token, or "" if there is none. A read is repeated with
+	// it if a member does not accept Token, as after its restart.
+	RenewToken func() string
 
 	// seesOwnPrefixes keeps FetchPrefixes from repeating a denied request, which audit logs record.
 	seesOwnPrefixes bool
@@ -143,7 +148,28 @@ func (c *Client) send(ctx context.Context, method, url string, body []byte) (*ht
 	if c.Token != "" {
 		req.Header.Set("Authorization", c.Token)
 	}
-	return c.HTTP.Do(req)
+	resp, err := c.HTTP.Do(req)
+	if err != nil || resp.StatusCode != http.StatusForbidden || method != http.MethodGet {
+		return resp, err
+	}
+
+	reason, _ := io.ReadAll(io.LimitReader(resp.Body, maxShortPage)) // the status stands without it
+	_ = resp.Body.Close()                                            // it was read
+	if rpcerr.NeedsLogin(rpcerr.Mentioned(string(reason))) {
+		if token := c.renewToken(); token != "" {
+			return (&Client{HTTP: c.HTTP, Token: token}).send(ctx, method, url, body)
+		}
+	}
+	resp.Body = io.NopCloser(bytes.NewReader(reason))
+	return resp, nil
+}
+
+// renewToken returns the result of RenewToken, or "" if that is nil.
+func (c *Client) renewToken() string {
+	if c.RenewToken == nil {
+		return ""
+	}
+	return c.RenewToken()
 }
 
 // The errors of an HTTP page that a member does not have, or does not show to this user.

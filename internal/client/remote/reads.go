@@ -1,13 +1,16 @@
 package remote
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"net/http"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
@@ -35,16 +38,39 @@ func probeMembers(ctx context.Context, conn *grpc.ClientConn) error {
 	return err
 }
 
-// tryRead makes a linearizable read, and repeats it if the leader changes. Members check
-// permissions after they have caught up with the leader, so a refusal for lack of them counts as a
-// success.
+// bypassRate returns a probe that does not depend on the caller's limit of requests. A refusal by
+// that limit says nothing about the member at url. Its health check then makes the read, because no
+// limit counts that.
+func (s *surveyor) bypassRate(url string, read probe) probe {
+	return func(ctx context.Context, conn *grpc.ClientConn) error {
+		refusal := read(ctx, conn)
+		if !rpcerr.ExceedsRate(refusal) {
+			return refusal
+		}
+
+		resp, err := s.anonymous.send(ctx, http.MethodGet, url+"/readyz/linearizable_read", nil)
+		if err != nil {
+			return cmp.Or(status.FromContextError(ctx.Err()).Err(), refusal) // the URL may serve only gRPC
+		}
+		defer func() { _ = resp.Body.Close() }() // only the status counts
+		if resp.StatusCode != http.StatusOK {
+			return refusal
+		}
+		return nil
+	}
+}
+
+// tryRead makes a linearizable read, and repeats it if the leader changes or a rate refuses it.
+// Members check permissions after they have caught up with the leader, so a refusal for lack of
+// them counts as a success.
 func tryRead(ctx context.Context, conn *grpc.ClientConn, read probe) error {
 	for {
 		err := read(ctx, conn)
 		if err == nil || rpcerr.IsAboutUser(err) {
 			return nil
 		}
-		if !errors.Is(rpctypes.Error(err), rpctypes.ErrLeaderChanged) || !deadline.Sleep(ctx, readRetryDelay) {
+		mayPass := errors.Is(rpctypes.Error(err), rpctypes.ErrLeaderChanged) || rpcerr.ExceedsRate(err)
+		if !mayPass || !deadline.Sleep(ctx, readRetryDelay) {
 			return err
 		}
 	}

@@ -233,7 +233,7 @@ func (s *surveyor) ask(surveyCtx context.Context, url string) (a diagnosis.Answe
 	readCtx, endRead := context.WithCancel(surveyCtx)
 	defer endRead()
 	readResult := make(chan error, 1)
-	s.requests.Go(func() { readResult <- tryRead(readCtx, conn, probeKeys) })
+	s.requests.Go(func() { readResult <- tryRead(readCtx, conn, s.bypassRate(url, probeKeys)) })
 
 	// A member that has sent its metrics is alive, and gets a new timeout for its pages. So
 	// askPages is called with surveyCtx instead of ctx.
@@ -257,7 +257,7 @@ func (s *surveyor) ask(surveyCtx context.Context, url string) (a diagnosis.Answe
 		// Healthy members of a read-only site can refuse keys. Without a page, the role is unknown.
 		listCtx, cancel := context.WithTimeout(surveyCtx, s.Timeout)
 		defer cancel()
-		err = tryRead(listCtx, conn, probeMembers)
+		err = tryRead(listCtx, conn, s.bypassRate(url, probeMembers))
 	default:
 		err = awaitRead(ctx, readResult)
 	}
@@ -276,7 +276,7 @@ func (s *surveyor) ask(surveyCtx context.Context, url string) (a diagnosis.Answe
 // anonymous where the token would make the calls fail.
 func (s *surveyor) connect(url string) (*clientv3.Client, error) {
 	thisMember := s.client.Access.WithoutUser()
-	thisMember.Endpoints = []string{url}
+	thisMember.Endpoints, thisMember.AwaitsRate = []string{url}, false // see bypassRate
 	if s.PrefersToken && thisMember.mayGetCredentials(url) {
 		thisMember.Token = s.client.Token
 	}
@@ -378,6 +378,14 @@ func (s *surveyor) readStatusPage(ctx context.Context, a *diagnosis.Answer) erro
 	page := &protocol.StatusPage{}
 	if err := client.GetJSON(ctx, url, page); err != nil {
 		return err
+	}
+
+	// A member that does not accept the token sends the page for strangers, which lists no members.
+	if client.Token != "" && page.Members == nil {
+		renewed := &protocol.StatusPage{}
+		if client.Token = s.client.renewToken(); client.Token != "" && client.GetJSON(ctx, url, renewed) == nil {
+			page = renewed
+		}
 	}
 	a.Page = page
 	for _, m := range page.Members {
