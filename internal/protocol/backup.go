@@ -9,6 +9,8 @@ const (
 	// BackupNowPath answers POST with the position of a full snapshot, as soon as the snapshot is
 	// archived. The upload continues if the client leaves before.
 	BackupNowPath = "/backup/now"
+	// RangesParameter makes BackupStatusPath list the archive, for BackupStatus.Listing.
+	RangesParameter = "ranges"
 )
 
 // BackupStatus describes the continuous backup as one member sees it. It is the response of
@@ -46,6 +48,9 @@ type BackupStatus struct {
 	// Gaps may follow it, and earlier timelines may have older states. It may have expired since
 	// this member's last survey, a few seconds ago.
 	Oldest *ArchivePoint `json:"oldest,omitempty"`
+
+	// Listing is set only on request, and only if the member knows its cluster in the archive.
+	Listing *ArchiveListing `json:"listing,omitempty"`
 
 	// ClearText is Open if the archive has unencrypted states although this member encrypts. It is
 	// empty if the member does not encrypt, or has not looked yet.
@@ -136,6 +141,22 @@ type ArchivePoint struct {
 	Index    uint64    `json:"index"`
 	Revision int64     `json:"revision,omitempty"`
 	Time     time.Time `json:"time"`
+}
+
+// ArchiveListing has what "dolmen backup list" shows of one cluster.
+type ArchiveListing struct {
+	Ranges []ArchiveRange `json:"ranges"` // of all its timelines, oldest first
+	// IsOutline is true if the archive was too large to list in time. A range may then hide a gap.
+	IsOutline bool   `json:"outline,omitempty"`
+	Error     string `json:"error,omitempty"` // why there are no ranges
+}
+
+// ArchiveRange is a part of a timeline in which every state can be restored.
+type ArchiveRange struct {
+	From ArchivePoint `json:"from"`
+	To   ArchivePoint `json:"to"`
+	// FollowsGap is true if states since the previous range cannot be restored.
+	FollowsGap bool `json:"follows-gap,omitempty"`
 }
 
 // TakenFull is a full snapshot in the archive. It is the response of BackupNowPath.

@@ -130,6 +130,8 @@ func (a remoteAddr) String() string { return string(a) }
 type Backup struct {
 	// Status returns the response of BackupStatusPath.
 	Status func() any
+	// Listed takes its place for a request with protocol.RangesParameter.
+	Listed func(ctx context.Context) any
 	// Now archives a full snapshot and returns the response of BackupNowPath.
 	Now func(ctx context.Context) (any, error)
 }
@@ -137,6 +139,10 @@ type Backup struct {
 // installHandlers registers the paths of the continuous backup.
 func (b *Backup) installHandlers(mux *Mux, cfg Config) {
 	mux.Handle(protocol.BackupStatusPath, onlyGET(onlyAdministrators(cfg, func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Query().Has(protocol.RangesParameter) {
+			writeJSON(cfg, w, r, b.Listed(r.Context()))
+			return
+		}
 		writeJSON(cfg, w, r, b.Status())
 	})))
 	mux.Handle(protocol.BackupNowPath,

@@ -193,6 +193,15 @@ func (j *Job) Status() (s protocol.BackupStatus) {
 	return s
 }
 
+// ListedStatus is Status with a listing of the archive, which may take seconds.
+func (j *Job) ListedStatus(ctx context.Context) protocol.BackupStatus {
+	s := j.Status()
+	if c := j.current.Load(); c != nil {
+		s.Listing = c.archiver.List(ctx, s.Cluster)
+	}
+	return s
+}
+
 // ErrNoTarget is the error of TakeFull if there is no target.
 var ErrNoTarget = errors.New("this member has no target for backups; set --backup-to")
 
