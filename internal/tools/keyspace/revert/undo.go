@@ -139,10 +139,12 @@ func (u *Undo) Refusals() int { return u.refusals }
 // Write changes the keys as Steps has found; see Plan.Write. After an error, another Undo writes
 // the rest. The error is a NoRoomError if the values exceed the bytes of a prefix.
 func (u *Undo) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
-	if u.By != nil || u.Window != nil { // these undos promise to leave later changes alone
-		if err := u.findDeletedAgain(ctx); err != nil {
-			return Result{}, fmt.Errorf("read the changes since the preview: %w", err)
-		}
+	// A compaction since the preview does not stop a plain undo, whose plan may have the last copy
+	// of the values. The others promise to leave later changes alone.
+	err := u.findDeletedAgain(ctx)
+	isCompacted := errors.As(err, new(*CompactedError)) || errors.Is(err, errCompactedMeanwhile)
+	if err != nil && (!isCompacted || u.By != nil || u.Window != nil) {
+		return Result{}, fmt.Errorf("read the changes since the preview: %w", err)
 	}
 
 	result, err := u.plan.Write(ctx, onSkip)
