@@ -62,6 +62,7 @@ func TestWhatHappened(t *testing.T) {
 		{"filter", w.clearFilter}, {"cut", w.loseStream}, {"leases", w.pageLeases},
 		{"spaces", w.tellSpacesApart}, {"binary", w.stayInBinaryFolder},
 		{"last-values", w.restoreLastValues}, {"typed-prefix", w.changePrefixOfImport}, {"counts", w.countChanges},
+		{"continue", w.continueWithFilter}, {"later-value", w.seeLaterValue},
 	} {
 		t.Run(task.name, func(t *testing.T) {
 			w.t = t
@@ -185,7 +186,8 @@ func (w *walk) countChanges() {
 	w.open("live?prefix=/counted/")
 	w.see("#state", "Waiting for changes")
 	w.putHundreds("/counted/a/", 1)
-	w.see("#live", "and 50 more changes")
+	w.see("#live li:first-child", "/counted/a/099")
+	w.see("#live li:last-child", "and 50 more changes")
 
 	// A filter brings the missing rows, which must not count twice afterwards.
 	w.focus("#filter", "")
@@ -210,6 +212,54 @@ func (w *walk) countChanges() {
 	w.putHundreds("/counted/many/more", 6)
 	shows(1500)
 	w.see("#live", "more changes")
+}
+
+// continueWithFilter ends a pause after which the page has more rows than it keeps.
+func (w *walk) continueWithFilter() {
+	w.open("live?prefix=/paused/")
+	w.see("#state", "Waiting for changes")
+	// A new stream replays up to 1,000 rows.
+	replay := func(prefix string, hundreds int) {
+		w.proxy.streams.Lock()
+		defer w.proxy.streams.Unlock()
+		w.proxy.server.CloseClientConnections()
+		w.see("#state", "Connecting again")
+		w.putHundreds(prefix, hundreds)
+	}
+	replay("/paused/wanted/", 6)
+	w.count("#live li > a", 600)
+	w.press("Pause")
+	replay("/paused/other/", 5)
+	w.see("#state", "New changes: 500")
+
+	w.focus("#filter", "")
+	w.keys("wanted")
+	w.await(`performance.getEntriesByType('resource').filter(r => r.name.includes('events?')).length >= 3`)
+	w.see("#state", "New changes: 0")
+	w.put("/paused/wanted/last", "")
+	w.see("#state", "New changes: 1")
+	w.press("Continue")
+	w.count("#live li > a", 601)
+}
+
+// seeLaterValue goes from a version that was just saved to a restore of its folder.
+func (w *walk) seeLaterValue() {
+	w.put("/later/a", "old")
+	w.put("/later/b", "saved")
+	w.open("versions?key=/later/b")
+	w.shoot("versions")
+	w.put("/later/a", "new")
+	w.deletePrefix("/later/a")
+	w.follow("Changes since here")
+	w.count(".plan > li", 1)
+	w.see(".later", "/later/a")
+	w.shoot("preview")
+
+	w.put("/later/a", "newer")
+	w.deletePrefix("/later/a")
+	w.follow("Restore keys: 1")
+	w.see(".caution", "/later/a: it has changed since the preview")
+	w.shoot("result")
 }
 
 func (w *walk) clearFilter() {
@@ -393,13 +443,14 @@ func TestDisplayedTimes(t *testing.T) {
 	w.runInShell("unset ETCDCTL_PASSWORD; dolmen backup now --endpoints=" + cluster.Endpoints()[0])
 
 	w.open("versions?key=/timed")
+	w.await(`document.querySelector('.version time').textContent !== 'just now' || location.reload()`)
 	w.open("changed?since=" + url.QueryEscape(readTime(".version time")))
 	w.open("changed?since=" + url.QueryEscape(readTime(".summary time")))
 	w.see(".summary", fmt.Sprint("since revision ", revision))
 
 	w.open("backup")
 	fetched := w.runInShell(fmt.Sprintf("dolmen backup fetch %s --at %q -o %s -w json", archive,
-		readTime("tr:nth-last-child(4) time, tr:nth-last-child(5) time"), filepath.Join(t.TempDir(), "state.db")))
+		readTime("tr:nth-last-child(5) time, tr:nth-last-child(6) time"), filepath.Join(t.TempDir(), "state.db")))
 	require.Regexp(t, fmt.Sprintf(`"revision": ?%d\b`, revision), fetched)
 }
 

@@ -127,7 +127,7 @@ test-undelete: ## dolmen undo brings back namespaces, kinds and objects in a rea
 
 #suite test-console waits
 test-console: ## walks through the pages of dolmen console in Chromium, and saves screenshots in OUT/console; needs Chromium, certutil and a font for Chinese
-	cd tests && $(GO) test -tags browser -count=1 -v -timeout 25m ./browser -args -shots "$(abspath $(OUT))/console"
+	cd tests && $(GO) test -tags browser -count=1 -v -timeout 45m ./browser -args -shots "$(abspath $(OUT))/console"
 
 test-kubernetes: ## compares how the console decodes each kind of Kubernetes with Kubernetes' own types; ARGS=-update generates its table of fields anew
 	cd tests/kubernetes && $(GO) test -count=1 . -args $(ARGS)

@@ -81,6 +81,7 @@ func (p *changesPage) HasForeign() bool { return p.Own > 0 && int64(p.Writes) > 
 type missingState struct {
 	Command string // reads it from the archive; empty if the archive lacks it too
 	IsKnown bool   // Command has the real target of the archive
+	IsWhole bool   // the cluster's history was never compacted
 	Oldest  string // the address of the page that restores the oldest state of the cluster
 }
 
@@ -197,9 +198,9 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	defer end()
 
 	body.Undelete = r.suggestUndelete(s)
-	differing := newKeySet()
+	differing := newStepSet()
 	addStep := func(step revert.Step) error {
-		differing.add(step.Key())
+		differing.add(step)
 		if body.Undelete == "" {
 			body.Undelete = r.suggestUndelete(selection{Name: string(step.Key())})
 		}
@@ -211,7 +212,7 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	if body.DeletesAll, err = r.deletesAll(ctx, s, body.plan, u.Preview); err != nil {
 		return p, err
 	}
-	if body.Until == 0 && !r.isOn("only") && !body.IsInterim {
+	if body.Until == 0 && !body.IsInterim {
 		body.Interim = r.listInterim(ctx, s, stateName, u, differing)
 	}
 	body.Warnings, body.EndangersState = u.Warnings(), u.EndangersTarget(ctx)
@@ -241,7 +242,7 @@ func (r *reader) findStateOrOldest(
 		return oldest, &missingState{}, err
 	}
 	command := r.undoCommand(s, exactSince, r.backupFlag(missing))
-	return oldest, &missingState{Command: command, IsKnown: missing.Archive != ""}, err
+	return oldest, &missingState{Command: command, IsKnown: missing.Archive != "", IsWhole: oldest.Revision == 1}, err
 }
 
 // backupFlag returns the flag with which a command reads a missing state from the archive.

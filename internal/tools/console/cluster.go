@@ -221,9 +221,20 @@ func (r *reader) readLoad(ctx context.Context) (page, error) {
 // Backup is the state of the continuous backup.
 type Backup struct {
 	protocol.BackupStatus
+	Member string // the URL of the member that has told the status
 	// List is the command that lists all states of the archive, and Fetch the one that writes the
 	// newest state to a file.
 	List, Fetch string
+}
+
+// ListGaps returns the gaps of the archive, each with the restorable states around it.
+func (b *Backup) ListGaps() (gaps []protocol.ArchiveRange) {
+	for i := 1; b.Listing != nil && i < len(b.Listing.Ranges); i++ {
+		if ranges := b.Listing.Ranges; ranges[i].FollowsGap {
+			gaps = append(gaps, protocol.ArchiveRange{From: ranges[i-1].To, To: ranges[i].From})
+		}
+	}
+	return gaps
 }
 
 func (r *reader) readBackup(ctx context.Context) (page, error) {

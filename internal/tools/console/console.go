@@ -4,7 +4,9 @@
 // Users share its sessions, live views, files and turns by the two rules in fairness.go.
 //
 // A new page needs an entry in pageReaders (routes.go), and a template with the same name. A page
-// that leads to a write also belongs in changesKeys. Package backend has what pages ask of members.
+// that leads to a write also belongs in changesKeys, and one that cannot show stale data in
+// needsMajority. Pages return errors as they get them: Server.call finds members that respond, and
+// the cause of a failure. Package backend has what pages ask of members.
 package console
 
 import (

@@ -206,10 +206,9 @@ func (r *reader) writeIfAt(ctx context.Context, key string, revision int64, writ
 		if _, isRefused := findRefusal(err); isRefused { // nothing was written
 			return 0, err
 		}
-		reason := r.say(explain(err))
-		return 0, errors.New(r.say(
+		return 0, partialWriteError{errors.New(r.say(
 			"%s. If the cluster has not answered, the value may have been written: see the versions of the key",
-			reason))
+			r.say(explain(r.findCause(ctx, err)))))}
 	case !res.Succeeded:
 		return 0, nil
 	}
@@ -385,14 +384,13 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 	var p page
 	var written int64
 	if err == nil {
-		ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
-		defer cancel()
-		p, written, err = rd.editOrUndo(ctx)
+		err = s.call(r, current, rd, "edit", func(ctx context.Context) (err error) {
+			p, written, err = rd.editOrUndo(ctx)
+			return err
+		})
 		p.User = rd.cluster.API().Username
 	}
 	p.CanSignIn, p.Separator, p.ClusterName = !signedIn, rd.separator, s.ClusterName
-	s.signOutIfRefused(current, err)
-	err = rd.askForUser(err)
 
 	switch {
 	case err != nil: // of openReader or editOrUndo

@@ -1,9 +1,12 @@
 package console
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net/http"
+	"slices"
+	"strings"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
@@ -30,6 +33,9 @@ var (
 		http.StatusConflict, errors.New("the key has changed meanwhile, so nothing was undone"),
 	}
 )
+
+// errNoMajority is the error of a request that needs a majority while the cluster has none.
+var errNoMajority = errors.New("no majority of the members answers, and this needs one; try again when it is back")
 
 // ErrLoginTimeout is the error of a ConnectFunc whose login gets no answer.
 var ErrLoginTimeout = errors.New(
@@ -64,13 +70,35 @@ func needsSignIn(err error) bool {
 	return rpcerr.NeedsLogin(err) || errors.Is(rpctypes.Error(err), rpctypes.ErrAuthFailed)
 }
 
-// askForUser replaces a denial by the error that leads to the sign-in form, if the connection has
-// no user. Members deny the certificate of a cluster key without a user, instead of asking for one.
-func (r *reader) askForUser(err error) error {
-	if isDenied(err) && r.cluster != nil && r.cluster.API().Username == "" {
+// findCause returns the cause for which a request to the cluster has failed with err. A timeout or
+// a lost connection does not tell it, so findCause asks whether members answer, and whether they
+// have a majority. It does so even if ctx has expired. It returns err if it finds no better cause.
+func (r *reader) findCause(ctx context.Context, err error) error {
+	_, isRefused := findRefusal(err)
+	isKnown := isRefused || errors.Is(err, context.Canceled) ||
+		errors.As(err, new(*EndpointError)) || errors.As(err, new(partialWriteError))
+	switch {
+	case err == nil || r.cluster == nil:
+		return err
+	case isDenied(err) && r.cluster.API().Username == "":
+		// Members deny the certificate of a cluster key without a user, instead of asking for one.
 		return rpctypes.ErrUserEmpty
+	case isKnown:
+		return err
 	}
-	return err
+
+	ctx = context.WithoutCancel(ctx) // both steps have their own timeouts
+	asked := r.cluster.Endpoints()
+	if _, unreached := r.cluster.Reach(ctx); unreached != nil {
+		return unreached
+	}
+	if errors.Is(err, errNoMajority) {
+		if slices.Equal(asked, r.cluster.Endpoints()) {
+			return err
+		}
+		err = context.DeadlineExceeded // only a silent member was asked
+	}
+	return cmp.Or(r.requireMajority(ctx), err)
 }
 
 // findRefusal returns the HTTP status and the text for an error that the request has caused, such
@@ -94,6 +122,12 @@ func findRefusal(err error) (found requestError, ok bool) {
 		}
 	case isDenied(err) || needsSignIn(err):
 		found = requestError{http.StatusForbidden, known}
+	case rpcerr.ExceedsRate(err):
+		found = requestError{http.StatusTooManyRequests, errors.New(rpcerr.Text(err))} // it names a prefix's limit
+		if strings.HasSuffix(err.Error(), "--max-client-requests") {
+			found.error = errors.New(
+				"you have reached your limit of requests per second; try again later, or ask an administrator to raise --max-client-requests")
+		}
 	case errors.Is(known, rpctypes.ErrEmptyKey):
 		found = requestError{http.StatusBadRequest, errors.New("the address names no key; add key=NAME")}
 	case errors.Is(known, rpctypes.ErrFutureRev):

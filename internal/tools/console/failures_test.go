@@ -155,6 +155,24 @@ func TestWrongInput(t *testing.T) {
 	require.EqualValues(t, 5, res.Header.Revision, "nothing was written")
 }
 
+// TestAtLimit: pages wait for a limit on the requests of their client, also to read the history.
+// The overview does not blame the cluster.
+func TestAtLimit(t *testing.T) {
+	slowtest.Skip(t)
+	t.Parallel()
+	members, c := startServing(t, []string{"--console=read", "--max-client-requests=2000,alice=3"})
+	enableUsers(t, c)
+	put(t, c, "/app/gone", "")
+	remove(t, c, "/app/gone")
+	b := members[0].browse("alice")
+
+	for range 2 {
+		require.Contains(t, b.get(http.StatusOK, "keys"), "Your roles let you read")
+		require.Contains(t, b.get(http.StatusOK, "changed?prefix=/app/&since=3"), "Deleted in between: 1")
+		require.NotRegexp(t, "Act now|No majority", b.get(http.StatusOK, "overview"))
+	}
+}
+
 // TestLoginTimeout: a login that gets no answer names the likely cause, and is a fault of the
 // cluster.
 func TestLoginTimeout(t *testing.T) {

@@ -28,25 +28,48 @@ const (
 // interimDeletions are the keys that were created after a state and are deleted now, so that a
 // comparison with the present does not show them.
 type interimDeletions struct {
-	Count        int
-	Rows         []link // up to planRows
+	keyList
 	Restore      string // the address of the page that restores them
-	IsIncomplete bool
+	IsCompacted  bool   // the history lacks the beginning of the period
+	IsIncomplete bool   // it was not read to its end
+	// Later has the keys that the restore brings back, although they had another value before their
+	// deletion. Each address restores that value instead.
+	Later keyList
+}
+
+// keyList counts keys, and has rows for the first planRows of them.
+type keyList struct {
+	Count int
+	Rows  []link
+}
+
+func (l *keyList) add(key, address string) {
+	if l.Count++; l.Count <= planRows {
+		l.Rows = append(l.Rows, link{Text: formatName(key), Address: address})
+	}
 }
 
 // More returns the number of keys without a row.
-func (d interimDeletions) More() int { return d.Count - len(d.Rows) }
+func (l keyList) More() int { return l.Count - len(l.Rows) }
 
-// keySet is a set of keys, whose memory does not depend on their length.
-type keySet struct {
-	seed   maphash.Seed
-	hashes map[uint64]bool
+// stepSet has the keys of a plan's steps. Its memory does not depend on their length.
+type stepSet struct {
+	seed maphash.Seed
+	// created has, by the hash of a key, the hash of the value with which the step creates it. It
+	// has 0 for other steps.
+	created map[uint64]uint64
 }
 
-func newKeySet() keySet { return keySet{maphash.MakeSeed(), map[uint64]bool{}} }
+func newStepSet() stepSet { return stepSet{maphash.MakeSeed(), map[uint64]uint64{}} }
 
-func (s keySet) add(key []byte)      { s.hashes[maphash.Bytes(s.seed, key)] = true }
-func (s keySet) has(key []byte) bool { return s.hashes[maphash.Bytes(s.seed, key)] }
+func (s stepSet) hash(text []byte) uint64 { return maphash.Bytes(s.seed, text) | 1 }
+
+func (s stepSet) add(step revert.Step) {
+	s.created[s.hash(step.Key())] = 0
+	if step.Before == nil && step.Skipped == "" {
+		s.created[s.hash(step.Key())] = s.hash(step.After.Value)
+	}
+}
 
 // lastDeletions has the revision of each key's last deletion.
 type lastDeletions map[string]int64
@@ -57,8 +80,9 @@ func (d lastDeletions) Matches(key []byte) bool { return d[string(key)] != 0 }
 // interimSearch is the result of findInterim.
 type interimSearch struct {
 	found       lastDeletions
-	isCompacted bool  // the beginning of the period is compacted
-	stopped     error // why the search has ended early, or nil
+	recreated   lastDeletions // of the differing keys that their steps create
+	isCompacted bool          // the beginning of the period is compacted
+	stopped     error         // why the search has ended early, or nil
 }
 
 // findInterim returns the selected keys that were deleted after the revision since, and do not
@@ -68,7 +92,7 @@ type interimSearch struct {
 // A compaction only hides keys. But if the search stops early, as it does after searchTime, the
 // last deletion of a key may be missing too.
 func (r *reader) findInterim(
-	ctx context.Context, s selection, since, preview int64, differing keySet, searchTime time.Duration,
+	ctx context.Context, s selection, since, preview int64, differing stepSet, searchTime time.Duration,
 ) (search interimSearch, err error) {
 	// The value before a deletion is gone if that revision is compacted.
 	oldest, err := r.findOldest(ctx, s)
@@ -76,22 +100,25 @@ func (r *reader) findInterim(
 		return search, err
 	}
 
-	found, nameBytes := lastDeletions{}, 0
+	found, recreated, nameBytes := lastDeletions{}, lastDeletions{}, 0
 	add := func(e *mvccpb.Event) error {
-		if differing.has(e.Kv.Key) {
+		into := found
+		if value, differs := differing.created[differing.hash(e.Kv.Key)]; value != 0 {
+			into = recreated
+		} else if differs {
 			return nil
 		}
-		if !found.Matches(e.Kv.Key) {
+		if !into.Matches(e.Kv.Key) {
 			nameBytes += len(e.Kv.Key)
 		}
 		if len(found) == maxPlanKeys || nameBytes > maxInterimNames {
 			return errPlanTooLarge
 		}
-		found[string(e.Kv.Key)] = e.Kv.ModRevision
+		into[string(e.Kv.Key)] = e.Kv.ModRevision
 		return nil
 	}
 
-	search = interimSearch{found: found, isCompacted: oldest.Revision > since}
+	search = interimSearch{found: found, recreated: recreated, isCompacted: oldest.Revision > since}
 	if first := max(since, oldest.Revision) + 1; first <= preview {
 		searchCtx, cancel := context.WithTimeout(ctx, searchTime)
 		defer cancel()
@@ -135,35 +162,67 @@ func (r *reader) readEach(
 	return nil
 }
 
-// listInterim returns the part of "What changed?" about the keys of findInterim. stateName is as in
-// offerRestore. A failure only makes the result incomplete, because the rest of the page does not
-// need it.
+// listInterim returns the part of "What changed?" that a comparison of two states does not show.
+// stateName is as in offerRestore. A failure only makes the result incomplete, because the rest of
+// the page does not need it.
 func (r *reader) listInterim(
-	ctx context.Context, s selection, stateName string, u past.Undo, differing keySet,
-) interimDeletions {
+	ctx context.Context, s selection, stateName string, u past.Undo, differing stepSet,
+) (d interimDeletions) {
 	search, err := r.findInterim(ctx, s, u.Target.Revision, u.Preview, differing, interimTime)
 	if err != nil {
 		return interimDeletions{IsIncomplete: true}
 	}
 
-	found := search.found
-	d := interimDeletions{
-		Count: len(found), IsIncomplete: search.isCompacted || search.stopped != nil,
-		Restore: r.addressOf(s, "changed", "since", stateName, "interim", "yes"),
+	d.Later, err = r.findLaterValues(ctx, search.recreated, u.Target.Revision, differing)
+	d.IsCompacted, d.IsIncomplete = search.isCompacted, search.stopped != nil || err != nil
+	if r.isOn("only") { // the user has asked only for the keys of that state
+		return d
 	}
-	for _, key := range slices.Sorted(maps.Keys(found))[:min(len(found), planRows)] {
-		d.Rows = append(d.Rows, link{Text: formatName(key), Address: r.address("versions", "key", key)})
+	d.Restore = r.addressOf(s, "changed", "since", stateName, "interim", "yes")
+	for _, key := range slices.Sorted(maps.Keys(search.found)) {
+		d.add(key, r.address("versions", "key", key))
 	}
 	return d
+}
+
+// findLaterValues returns the deleted keys whose last value was written after the revision since,
+// and differs from the one that their step writes.
+func (r *reader) findLaterValues(
+	ctx context.Context, deleted lastDeletions, since int64, steps stepSet,
+) (later keyList, err error) {
+	lastVersion := func(options ...clientv3.OpOption) func(string) clientv3.Op {
+		return func(key string) clientv3.Op {
+			return clientv3.OpGet(key, append(options, clientv3.WithRev(deleted[key]-1))...)
+		}
+	}
+
+	// Most keys were not written again, so read only the values of the others.
+	rewritten, withoutValue := lastDeletions{}, lastVersion(clientv3.WithKeysOnly())
+	err = r.readEach(ctx, deleted, existenceBatch, withoutValue, func(kv *mvccpb.KeyValue) error {
+		if kv.ModRevision > since {
+			rewritten[string(kv.Key)] = deleted[string(kv.Key)]
+		}
+		return nil
+	})
+	if err != nil {
+		return later, err
+	}
+	err = r.readEach(ctx, rewritten, valueBatch, lastVersion(), func(kv *mvccpb.KeyValue) error {
+		if key := string(kv.Key); steps.hash(kv.Value) != steps.created[steps.hash(kv.Key)] {
+			later.add(key, r.address("changed", "key", key, "since", formatNumber(deleted[key]-1)))
+		}
+		return nil
+	})
+	return later, err
 }
 
 // narrowToInterim changes the undo to a state into one that restores the keys of findInterim, each
 // with its last value before its deletion. The caller must close the result, also after an error.
 func (r *reader) narrowToInterim(ctx context.Context, s selection, u past.Undo) (*revert.SavedKeys, error) {
-	values, differing := revert.NewSavedKeys(""), newKeySet()
+	values, differing := revert.NewSavedKeys(""), newStepSet()
 	var limits plan
 	err := u.Steps(ctx, func(step revert.Step) error {
-		differing.add(step.Key())
+		differing.add(step)
 		return limits.count(step)
 	})
 	if err = errors.Join(err, u.Close()); err != nil {

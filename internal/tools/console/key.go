@@ -150,6 +150,7 @@ type versionRow struct {
 	IsHidden        bool            // this version or the one before it is a hidden secret
 	Changes         diff.Difference // to the version before
 	Address         string
+	Since           string // the address of the changes since this version, empty on a stale page
 	// the address of the page that writes this value again, empty for the newest version and if the
 	// user cannot write it here
 	Restore string
@@ -353,21 +354,30 @@ func (r *reader) compareLast(body *versionsPage, older *versionRow) {
 }
 
 // describeVersions gives each row of a page a link to its version and, if known, the time and the
-// user of its change. If a row hides a secret value, it also sets body.Reveal to the address of
-// this same page, for the button that reveals the values.
+// user of its change. A row also links to the later changes in the key's folder, or to those of the
+// key if the user may not read the folder. If a row hides a secret value, describeVersions sets
+// body.Reveal to the address of this same page, for the button that reveals the values.
 func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key string) {
 	var revisions []int64
 	for _, row := range body.Rows {
 		revisions = append(revisions, row.Revision)
 	}
 	var origins map[int64]Origin
-	if !r.isStale { // on a stale page, FindOrigins would wait for the missing majority
+	compared := selection{key, true}
+	if !r.isStale && len(body.Rows) > 0 { // on a stale page, these would wait for the missing majority
 		origins = r.cluster.FindOrigins(ctx, revisions)
+		folder := r.folderOf(key[:min(len(key), maxWholeKey)])
+		if t, _, err := r.findWatchable(ctx, folder); err == nil && !t.isLimited {
+			compared = selection{Name: folder}
+		}
 	}
 	for _, row := range body.Rows {
 		row.Origin = origins[row.Revision]
 		body.HasTimes, body.HasUsers = body.HasTimes || !row.Time.IsZero(), body.HasUsers || row.User != ""
 		row.Address = r.address("key", "key", key, "revision", formatNumber(row.readAt))
+		if !r.isStale {
+			row.Since = r.addressOf(compared, "changed", "since", formatNumber(row.readAt))
+		}
 		if row.IsHidden {
 			body.Reveal = r.address("versions", "key", key, "at", r.query.Get("at"), "deleted", r.query.Get("deleted"),
 				"written", r.query.Get("written"))

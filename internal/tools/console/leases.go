@@ -186,7 +186,7 @@ func (r *reader) searchLeases(ctx context.Context, body *leasesPage) (map[int64]
 // readRemaining returns the remaining time of a lease, or why it is unknown.
 func (r *reader) readRemaining(ctx context.Context, id clientv3.LeaseID) string {
 	if r.isStale {
-		return r.say("remaining time unknown: %s", r.say(explain(context.DeadlineExceeded)))
+		return r.say("remaining time unknown: %s", r.say(explain(errNoMajority)))
 	}
 	lease, err := r.cluster.API().TimeToLive(ctx, id)
 	if err != nil {

@@ -94,7 +94,7 @@ func (r *reader) checkReadable(ctx context.Context, prefix string) error {
 
 const (
 	// liveInterval is the time between two messages of a stream, and liveEvents how many events a
-	// message has. The browser gets only the number of further events, so a busy prefix needs no
+	// message has. The browser gets only the number of earlier events, so a busy prefix needs no
 	// more memory.
 	liveInterval, liveEvents = 250 * time.Millisecond, 50
 	// filteredEvents replaces liveEvents in a replay, and if the user has set a filter. A page
@@ -116,7 +116,7 @@ const (
 // liveMessage is one message of a live view.
 type liveMessage struct {
 	Events []keyRow
-	More   int  // the number of further events that pass the filter, but have no row in Events
+	More   int  // the number of earlier events that pass the filter, but have no row in Events
 	IsCut  bool // some changes were not searched: they are neither in Events nor counted in More
 	Error  string
 	// IsFiltered is true if the stream has a filter.
@@ -152,10 +152,7 @@ type keyRow struct {
 // that, so that it misses no change between two streams. A browser that reconnects by itself names
 // the revision in the header Last-Event-ID.
 func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *session) {
-	refuse := func(err error) {
-		s.signOutIfRefused(current, err)
-		http.Error(w, explain(err), chooseStatus(err))
-	}
+	refuse := func(err error) { http.Error(w, explain(err), chooseStatus(err)) }
 	c, signedIn, err := current.connection(s.Connect)
 	if err != nil {
 		refuse(err)
@@ -163,13 +160,12 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	}
 	rd, prefix := newReader(c, r.URL.Query(), chooseLanguage(r)), r.URL.Query().Get("prefix")
 
-	findCtx, cancelFind := context.WithTimeout(r.Context(), pageTimeout)
-	defer cancelFind()
-	if err := c.CheckConnection(findCtx); err != nil {
-		refuse(err)
-		return
-	}
-	watchable, currentRevision, err := rd.findWatchable(findCtx, prefix)
+	var watchable *tree
+	var currentRevision int64
+	err = s.call(r, current, rd, "events", func(ctx context.Context) (err error) {
+		watchable, currentRevision, err = rd.findWatchable(ctx, prefix)
+		return err
+	})
 	if err != nil {
 		refuse(err)
 		return
@@ -212,6 +208,9 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 		replayBytes: maxReplayBytes, isCut: from < earliest, view: view,
 	}
 
+	asked := c.Endpoints()
+	watches.Go(func() { cancel(awaitCutOff(ctx, c, asked)) })
+
 	// Open a watch for each range that the user may read. The loop waits until each has begun,
 	// because the first message of streamEvents tells the browser that all have.
 	for _, keys := range watchable.Below(prefix) {
@@ -226,7 +225,6 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 		watches.Go(func() { changes.collect(ctx, max(from, earliest), watch) })
 		<-begun
 	}
-	watches.Go(func() { cancel(awaitCutOff(ctx, c)) })
 	rd.streamEvents(w, changes, func() bool { return signedIn && !current.hasConnection(c) })
 
 	changes.mu.Lock()
@@ -235,10 +233,14 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	s.signOutIfRefused(current, ended)
 }
 
-// awaitCutOff returns errCutOff when the cluster stops answering, and nil when ctx ends.
-func awaitCutOff(ctx context.Context, c Cluster) error {
+// awaitCutOff returns errCutOff when the cluster stops answering, and nil when ctx ends. It also
+// returns errCutOff when the session leaves the endpoints asked, because an open watch would stay
+// at a silent member.
+func awaitCutOff(ctx context.Context, c Cluster, asked []string) error {
 	for deadline.Sleep(ctx, confirmInterval) {
-		if (c.CheckConnection(ctx) != nil || !isConfirmed(ctx, c, confirmTimeout)) && ctx.Err() == nil {
+		_, err := c.Reach(ctx)
+		isCut := err != nil || !slices.Equal(asked, c.Endpoints()) || !isConfirmed(ctx, c, confirmTimeout)
+		if isCut && ctx.Err() == nil {
 			return errCutOff
 		}
 	}
@@ -255,8 +257,8 @@ type liveChanges struct {
 	skipped     atomic.Int64 // events since the last message for which the backlog had no room
 
 	mu     sync.Mutex
-	events []keyRow // at most liveEvents or filteredEvents
-	more   int      // events that have passed the filter while events was full
+	events []keyRow // the newest ones, at most liveEvents or filteredEvents
+	more   int      // earlier events that have passed the filter
 	isCut  bool     // a part of the replay was left out since the last message
 	ended  error    // the reason why the first watch has ended
 	// positions has, for each watch, the first revision whose events have not been added.
@@ -357,33 +359,28 @@ func (c *liveChanges) read(
 }
 
 // add turns the events that pass the filter into rows for the next message. That message holds
-// liveEvents rows, or filteredEvents rows in a replay or with a filter. Once it is full, further
-// such events are only counted, in c.more.
+// liveEvents rows, or filteredEvents rows in a replay or with a filter. Beyond that, its oldest
+// rows are only counted, in c.more.
 func (c *liveChanges) add(events []*mvccpb.Event) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	room := max(liveEvents, len(c.events)) // the message may have begun with a replay
+	if c.filter != "" || events[0].Kv.ModRevision <= c.now {
+		room = filteredEvents
+	}
+
+	// Without a filter every event passes, so it can be counted without making its row.
+	if excess := len(events) - room; c.filter == "" && excess > 0 {
+		c.more, events = c.more+excess, events[excess:]
+	}
 	for _, e := range events {
-		room := liveEvents
-		if c.filter != "" || e.Kv.ModRevision <= c.now {
-			room = filteredEvents
-		}
-
-		// Without a filter every event passes, so it can be counted without making its row.
-		if c.filter == "" && len(c.events) >= room {
-			c.more++
-			continue
-		}
-
 		row := c.reader.describeEvent(e)
-		if passesFilter := strings.Contains(strings.ToLower(c.reader.formatRow(row)), c.filter); !passesFilter {
-			continue
+		if strings.Contains(strings.ToLower(c.reader.formatRow(row)), c.filter) {
+			c.events = append(c.events, row)
 		}
-
-		if len(c.events) >= room { // possible only with a filter
-			c.more++
-			continue
-		}
-		c.events = append(c.events, row)
+	}
+	if excess := len(c.events) - room; excess > 0 {
+		c.more, c.events = c.more+excess, c.events[excess:]
 	}
 }
 

@@ -17,9 +17,11 @@ import (
 // so.
 func TestReplayIsBounded(t *testing.T) {
 	t.Parallel()
-	// Further events are only counted.
+	resumed := make(chan struct{})
+	close(resumed)
 	changes := &liveChanges{
-		now: 20, replayBytes: 25, events: make([]keyRow, filteredEvents), view: openView(t, &liveViews{}, ""),
+		reader: newReader(slowCluster{resumed: resumed}, nil, english),
+		now:    20, replayBytes: 25, view: openView(t, &liveViews{}, ""),
 	}
 	var begun []int64
 	changes.collect(t.Context(), 2, func(_ context.Context, from int64) clientv3.WatchChan {
@@ -39,9 +41,34 @@ func TestReplayIsBounded(t *testing.T) {
 
 	message := changes.take()
 	require.Equal(t, []int64{2, 5, 21}, begun)
-	require.Equal(t, 3+10, message.More)
+	require.Len(t, message.Events, 3+10)
 	require.True(t, message.IsCut)
 	require.EqualValues(t, 31, message.Resume)
+}
+
+// TestBurstKeepsNewest: a message has the newest changes of a burst, and counts the earlier ones.
+func TestBurstKeepsNewest(t *testing.T) {
+	t.Parallel()
+	resumed := make(chan struct{})
+	close(resumed)
+	for filter, room := range map[string]int{"": liveEvents, "a": filteredEvents} {
+		changes := &liveChanges{reader: newReader(slowCluster{resumed: resumed}, nil, english), filter: filter}
+		var revision int64
+		for _, size := range []int{10, 1500, 10} {
+			var batch []*mvccpb.Event
+			for range size {
+				revision++
+				batch = append(batch, &mvccpb.Event{Kv: &mvccpb.KeyValue{Key: []byte("a"), ModRevision: revision}})
+			}
+			changes.add(batch)
+		}
+
+		message := changes.take()
+		require.Len(t, message.Events, room)
+		require.EqualValues(t, revision, message.More+room)
+		require.EqualValues(t, message.More+1, message.Events[0].Revision)
+		require.Equal(t, revision, message.Events[room-1].Revision)
+	}
 }
 
 // slowCluster identifies no value until resumed is closed.

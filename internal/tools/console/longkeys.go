@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"net/http"
+	"strconv"
 	"unicode/utf8"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -60,17 +61,25 @@ func (r *reader) expandKey(ctx context.Context) error {
 		return nil
 	}
 
-	// Read the first keys with this beginning. The argument "" starts at the first key of the
-	// range.
-	res, err := folders.WithPrefix(r.query.Get("key")).Get(ctx, r.keys(), "", clientv3.WithKeysOnly(),
-		clientv3.WithLimit(maxCandidates))
-	if err != nil {
-		return err
-	}
-	for _, kv := range res.Kvs {
-		if _, keySum := abbreviateKey(string(kv.Key)); keySum == sum {
-			r.query.Set("key", string(kv.Key))
-			return nil
+	// If the key is deleted, the address may have a revision at which it existed.
+	for _, text := range []string{"0", r.query.Get("since"), r.query.Get("revision"), r.query.Get("undone")} {
+		revision, err := strconv.ParseInt(text, 10, 64)
+		if err != nil {
+			continue
+		}
+
+		// Read the first keys with this beginning. The argument "" starts at the first key of the
+		// range.
+		res, err := folders.WithPrefix(r.query.Get("key")).Get(ctx, r.keys(), "", clientv3.WithKeysOnly(),
+			clientv3.WithLimit(maxCandidates), clientv3.WithRev(revision))
+		if err != nil {
+			return err
+		}
+		for _, kv := range res.Kvs {
+			if _, keySum := abbreviateKey(string(kv.Key)); keySum == sum {
+				r.query.Set("key", string(kv.Key))
+				return nil
+			}
 		}
 	}
 	return requestError{

@@ -364,7 +364,7 @@ func (r *reader) describeBackup(status *Status, now time.Time) backupCard {
 		card.Details = append(card.Details, r.say("Last tested restore: %s ago", age(lastVerified)))
 	}
 
-	if len(filterProblems(status.Problems, "backup-lags")) > 0 {
+	if len(filterProblems(status.Problems, "backup-lags"))+len(filterProblems(status.Problems, "recent-gap")) > 0 {
 		card.Level = levelWarning
 	}
 	if len(filterProblems(status.Problems, "backup-fails")) > 0 {

@@ -37,6 +37,9 @@ func TestOutage(t *testing.T) {
 	alice, root := members[0].browse("alice"), members[0].browse("root")
 	require.Contains(t, members[0].browse("").get(http.StatusForbidden, ""), `name="to" value="overview"`)
 
+	unseen := members[0].browse("")
+	unseen.post(http.StatusOK, "sign-in", "name", "alice", "password", "secret", "to", "overview")
+
 	page := alice.awaitHealth("warning", "Needs attention")
 	require.Contains(t, page, "expires in less than a day", "the certificates of tests do")
 	require.Contains(t, page, "Cluster &lt;shop&gt;")
@@ -67,6 +70,9 @@ func TestOutage(t *testing.T) {
 		require.NotRegexp(t, `/other|href="(edit|new|delete|import)`, page, address)
 	}
 	require.NotContains(t, alice.get(http.StatusForbidden, "key?key=/other"), "value of root")
+
+	// This session does not know the user's roles, which only a majority tells.
+	require.Contains(t, unseen.get(http.StatusBadGateway, "keys"), "no majority of the members answers")
 }
 
 // TestFullQuota: the overview shows the data against the quota.

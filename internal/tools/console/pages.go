@@ -21,6 +21,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
+	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
 )
 
 // page is the data of a template.
@@ -74,7 +75,8 @@ var loadTemplates = sync.OnceValue(func() map[language]*template.Template {
 			"name":     formatName,
 			"field":    quoteName,
 			"ago":      func(t time.Time) string { return l.say("%s ago", l.formatAge(time.Since(t))) },
-			"time":     func(t time.Time) string { return when.Format(t) },
+			"time":     when.Format,
+			"written":  func(t time.Time) string { return l.formatWritten(t, time.Now()) },
 		}).ParseFS(pagesHTML, "*.html"))
 	}
 	return all
@@ -100,37 +102,28 @@ func writePage(w http.ResponseWriter, r *http.Request, status int, name string, 
 // that error. The overview (firstPage) is an exception: if the session cannot connect, servePage
 // tries to build that page from the status of the members.
 func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *session, name string) {
-	// openReader may log in, which has its own timeout. So the page's timeout begins afterwards.
 	// rd is not nil even after an error, but it may then lack a connection.
 	rd, signedIn, err := s.openReader(r, current)
-	ctx, end, refused := s.beginRequest(r.Context(), current, name)
-	defer end()
-	err = cmp.Or(err, refused)
-	if err == nil && needsConnection(name) {
-		err = rd.cluster.CheckConnection(ctx)
+	var p page
+	read := func(ctx context.Context) (err error) {
+		if needsConfirmation(name) && rd.isReached {
+			rd.confirm(ctx)
+		}
+		p, err = rd.readPageOfSite(ctx, name)
+		return err
 	}
 
 	// writeFailure builds the error page from p, so the fields of p are also set after an error.
-	var p page
 	switch isConnected := err == nil; {
 	case isConnected:
-		var role site.Role
-		if needsConnection(name) {
-			role = rd.cluster.ReadRole(ctx)
-		}
-		if needsConfirmation(name) && rd.cluster.CheckConnection(ctx) == nil {
-			rd.confirm(ctx)
-		}
-		p, err = rd.readPageOfSite(ctx, name, role)
+		err = s.call(r, current, rd, name, read)
 		p.User, p.IsStale = rd.cluster.API().Username, rd.isStale
 	case name == firstPage:
 		// Connecting can fail because the cluster has no quorum, which a login needs. The overview
 		// can then still ask each member for its status, without a login.
-		p, err = s.surveyInstead(ctx, rd, err)
+		p, err = s.surveyInstead(r.Context(), rd, err)
 	}
 	p.CanSignIn, p.Separator, p.ClusterName = !signedIn, rd.separator, s.ClusterName
-	s.signOutIfRefused(current, err)
-	err = rd.askForUser(err)
 
 	switch {
 	case needsSignIn(err):
@@ -154,10 +147,13 @@ type reader struct {
 	isReadOnly  bool       // the console or the site changes no values
 	badNumber   error      // see number
 	isStale     bool       // see staleKV
+	isReached   bool       // there is a gRPC connection to a member
+	role        site.Role  // as Cluster.Reach has returned it
 	outage      *outageMemory
 	uploads     *uploads
 	liveViews   *liveViews
 	undeletions *undeletions
+	submissions *submissions
 	owner       string // of the session
 }
 
@@ -172,6 +168,7 @@ func (s *Server) openReader(r *http.Request, current *session) (rd *reader, sign
 	rd = newReader(c, r.Form, chooseLanguage(r))
 	rd.isReadOnly, rd.outage, rd.uploads, rd.liveViews = s.IsReadOnly, &current.outage, &s.uploads, &s.liveViews
 	rd.undeletions, rd.owner, rd.isPart = &s.undeletions, current.owner, r.Header.Get(partHeader) != ""
+	rd.submissions = &current.submissions
 	// Only the body of a POST counts. So no address reveals a secret, whether it is shared,
 	// bookmarked or linked from another site.
 	rd.isRevealed = r.PostForm.Has("reveal")
@@ -229,6 +226,18 @@ func (r *reader) number(name string) int64 {
 		return 0
 	}
 	return n
+}
+
+// provisionalTime is how long the time of a write can still move. Members sample their revision
+// once a second.
+const provisionalTime = 2 * time.Second
+
+// formatWritten returns the time of a revision in whole seconds, as "dolmen history" does.
+func (l language) formatWritten(t, now time.Time) string {
+	if now.Sub(t).Abs() < provisionalTime {
+		return l.say("just now")
+	}
+	return when.Format(past.NextSecond(t))
 }
 
 // formatNumber returns a number as a parameter of an address. It is empty for 0.

@@ -3,6 +3,7 @@ package console
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"errors"
 	"net/http"
 	"time"
@@ -237,6 +238,9 @@ func (r *reader) describeSkip(reason string) string {
 		revert.LeaseEnded:           r.say("its lease has ended"),
 		transfer.Exists:             r.say("it exists with another value"),
 		revert.ChangedAgain:         r.say("it has changed again since"),
+		revert.Changed:              r.say("it has changed since the preview"),
+		revert.LeaseEndedLate:       r.say("its lease has ended since the preview"),
+		revert.TooLarge:             r.say("it is larger than the cluster accepts (--max-request-bytes)"),
 		notAnObject:                 r.say("Kubernetes could not decode this value"),
 		kubernetes.WouldReclaim:     r.say(kubernetes.WouldReclaim),
 		kubernetes.WouldDropVersion: r.say(kubernetes.WouldDropVersion),
@@ -271,7 +275,12 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, keys selection) (s
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), bulkTimeout)
 	defer cancel()
 	var skippedLate int64 // keys that the preview would write, but that are left alone after all
-	result, err := w.Write(ctx, func(revert.Step) { skippedLate++ })
+	named := lateKeys{id: rand.Text()}
+	result, err := w.Write(ctx, func(s revert.Step) {
+		if skippedLate++; skippedLate <= lateRows {
+			named.rows = append(named.rows, lateRow{formatName(string(s.Key())), s.Skipped})
+		}
+	})
 	if isDenied(err) {
 		err = errWriteDenied
 	}
@@ -284,7 +293,7 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, keys selection) (s
 		}
 		return "", partialWriteError{errors.New(r.say(
 			"%s. At least %d keys were changed before. \"What changed?\" in their folder shows them",
-			r.say(explain(err)), result.Restored+result.Deleted))}
+			r.say(explain(r.findCause(ctx, err))), result.Restored+result.Deleted))}
 	}
 
 	// result.Previous is the revision before the first transaction. Each transaction adds one
@@ -300,18 +309,34 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, keys selection) (s
 		ownKeys = int64(result.Restored + result.Deleted)
 	}
 
+	if skippedLate > 0 {
+		r.submissions.late.Store(&named)
+	}
+
 	// "leased" is the option to include keys with a lease. The undo gets it too, so that it does
 	// not skip such keys after this write has changed them.
 	return r.addressOf(keys, "done", "own", formatNumber(ownKeys), "written", formatNumber(int64(result.Restored)),
 		"deleted", formatNumber(int64(result.Deleted)), "late", formatNumber(skippedLate),
 		"since", formatNumber(result.Previous), "until", formatNumber(result.Revision),
-		"leased", r.query.Get("leased")), nil
+		"leased", r.query.Get("leased"), "id", named.id), nil
 }
+
+// lateKeys names up to lateRows keys that a write has left alone after its preview. The session
+// keeps those of the last such write, because they may not fit into an address.
+type lateKeys struct {
+	id   string
+	rows []lateRow
+}
+
+type lateRow struct{ Name, Reason string }
+
+const lateRows = 20
 
 // donePage is the body of the page that follows a write of many keys. All its numbers are from its
 // address, so Back and Reload write nothing again.
 type donePage struct {
 	Written, Deleted, Late int64
+	LateRows               []lateRow
 	Lowered                int64  // as in transfer.Preview
 	Undo, Show             string // addresses
 }
@@ -325,6 +350,12 @@ func (r *reader) readDone(context.Context) (page, error) {
 	body := donePage{
 		Written: r.number("written"), Deleted: r.number("deleted"), Late: r.number("late"), Show: r.showAddress(s),
 		Lowered: r.number("lowered"),
+	}
+
+	if late := r.submissions.late.Load(); late != nil && late.id == r.query.Get("id") {
+		for _, row := range late.rows {
+			body.LateRows = append(body.LateRows, lateRow{row.Name, r.describeSkip(row.Reason)})
+		}
 	}
 
 	// The undo needs "since", the revision before the write, and "until", the revision of its last
@@ -407,29 +438,19 @@ func (s *Server) serveForm(
 	w http.ResponseWriter, r *http.Request, current *session, name string,
 	submit func(*reader, context.Context) (string, error),
 ) {
-	// openReader reads the form. Even after an error it returns a reader, for the error page.
+	// openReader reads the form first, so that a browser that sends it slowly holds no turn. Even
+	// after an error it returns a reader, for the error page.
 	rd, signedIn, err := s.openReader(r, current)
-
-	// A request that may read many keys (see isBulk) waits here for a turn, even if openReader has
-	// failed. The form was read first, so that a browser that sends it slowly holds no turn.
-	ctx, end, refused := s.beginRequest(r.Context(), current, name)
-	defer end()
-	err = cmp.Or(err, refused)
-
-	// The error page shows the user's name, which rd has only if openReader has succeeded. The
-	// address may have a long key in abbreviated form, and expandKey finds the whole key.
 	var next, user string
 	if err == nil {
-		user, err = rd.cluster.API().Username, rd.cluster.CheckConnection(ctx)
+		user = rd.cluster.API().Username
+		err = s.call(r, current, rd, name, func(ctx context.Context) (err error) {
+			if err = rd.expandKey(ctx); err == nil {
+				next, err = submit(rd, ctx)
+			}
+			return err
+		})
 	}
-	if err == nil {
-		err = rd.expandKey(ctx)
-	}
-	if err == nil {
-		next, err = submit(rd, ctx)
-	}
-	s.signOutIfRefused(current, err)
-	err = rd.askForUser(err)
 
 	switch {
 	case needsSignIn(err):

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -29,6 +30,8 @@ type submission struct {
 type submissions struct {
 	mu     sync.Mutex
 	recent []*submission // bounded by Server.bulkTurns, because each running one holds a turn
+
+	late atomic.Pointer[lateKeys] // of the last form that has left keys alone
 }
 
 // submitOnce returns the result of submit, or that of an equal form that is running or has just
@@ -86,4 +89,5 @@ func (s *submissions) forget() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.recent = nil
+	s.late.Store(nil)
 }

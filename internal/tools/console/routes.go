@@ -24,9 +24,11 @@ import (
 type Cluster interface {
 	API() *clientv3.Client
 	Close() error
-	// CheckConnection returns an EndpointError if no member can be reached. It returns at once
-	// while there is a connection, and otherwise also tries the members beside the endpoints.
-	CheckConnection(ctx context.Context) error
+	// Reach leads the further requests to members that respond, and returns an EndpointError if no
+	// member can be reached. role is that of the site if it is not primary, and otherwise "".
+	Reach(ctx context.Context) (role site.Role, err error)
+	// Endpoints returns the members that get the requests. Only Reach changes them.
+	Endpoints() []string
 
 	// ListDeletions calls fn for the revisions that have deleted a key, from the compaction up to
 	// the revision last. It returns the revision of the compaction, 0 if there was none.
@@ -50,14 +52,11 @@ type Cluster interface {
 	ArchiveFlags() string
 	// ReadStatus asks all members how they are, and if withSamples is set, for their samples.
 	ReadStatus(ctx context.Context, withSamples bool) (*Status, error)
-	// ReadRole returns the role of the site if it is not primary. It returns "" for other clusters,
-	// and if no member tells it soon.
-	ReadRole(ctx context.Context) site.Role
 	// ReadTop returns the data of "dolmen top". Its error may be ErrNotDolmen or
 	// ErrNotAdministrator.
 	ReadTop(ctx context.Context) (*telemetry.TopPage, error)
-	// ReadBackup returns the data of "dolmen backup status". Its error may be ErrNotDolmen or
-	// ErrNotAdministrator.
+	// ReadBackup returns the data of "dolmen backup status" and "dolmen backup list". Its error may
+	// be ErrNotDolmen or ErrNotAdministrator.
 	ReadBackup(ctx context.Context) (*Backup, error)
 
 	// IdentifyObject returns the kind of an object of Kubernetes, and a label with its kind and
@@ -173,6 +172,12 @@ func needsConnection(name string) bool {
 // has no read of keys that would notice this.
 func needsConfirmation(name string) bool {
 	return slices.Contains([]string{"leases", "lease", "load", "backup"}, name)
+}
+
+// needsMajority reports whether a request cannot be answered from the data of one member.
+func needsMajority(method, name string) bool {
+	isWrite := method == http.MethodPost && name != "key" && name != "versions" // these only reveal a secret
+	return isWrite || isBulk(name) || changesKeys(method, name) || name == "users" || name == "live" || name == "events"
 }
 
 // changesKeys reports whether a request writes keys, or only prepares that.

@@ -347,14 +347,17 @@ if (live) {
     }
     live.insertBefore(row, next);
   };
-  // fold replaces the rows beyond maxRows by a note.
+  // fold replaces the rows beyond maxRows by a note. A filter hides the notes of the stream without one, so it takes over those rows that it shows.
   const fold = rows => {
     const dropped = rows.slice(maxRows), note = document.createElement('li');
     if (dropped.length === 0) return;
     Object.assign(note.dataset, { place: place(dropped[0]), filter: dropped[0].dataset.filter, count: count(dropped) });
     Object.assign(note, { className: 'note', textContent: live.dataset.more.replace('0', note.dataset.count) });
     dropped[0].before(note);
-    dropped.forEach(row => row.remove());
+    for (const row of dropped) {
+      if (filter.value && !row.dataset.filter && isChange(row) && passes(row)) row.dataset.filter = filter.value;
+      else row.remove();
+    }
   };
   const show = () => {
     const groups = {};
@@ -397,7 +400,8 @@ if (live) {
       const message = parse(event.data);
       if (message.querySelector('[data-sign-in]')) location.reload();
       if (leavesForOtherUser(message)) return source.close();
-      let between = position - 0.5; // the place of a note
+      // A note is about earlier changes than the rows of its message, but later ones than a pause.
+      let between = (Number(message.querySelector('[data-revision]')?.dataset.revision) || position) - 0.25;
       for (const row of message.querySelectorAll('li')) {
         const revision = Number(row.querySelector('[data-revision]')?.dataset.revision);
         if (revision) between = revision + 0.5;

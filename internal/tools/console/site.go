@@ -83,13 +83,17 @@ func (l language) formatSeconds(seconds float64) string {
 
 // readPageOfSite is readPage for a site with a role. At a site that accepts no writes, pages say so
 // and offer none.
-func (r *reader) readPageOfSite(ctx context.Context, name string, role site.Role) (page, error) {
+func (r *reader) readPageOfSite(ctx context.Context, name string) (page, error) {
+	if !needsConnection(name) { // the page is not about keys
+		return r.readPage(ctx, name)
+	}
+
 	notice := map[site.Role]string{
 		site.Standby: r.say("This site is a read-only standby. Change keys at its source."),
 		site.Fenced:  r.say("This site is fenced and read-only. Change keys at the site that has taken over."),
 		site.Drill:   r.say("This site is in a drill. Its changes do not reach its source."),
-	}[role]
-	if !(&site.Record{Role: role}).IsWritable() {
+	}[r.role]
+	if !(&site.Record{Role: r.role}).IsWritable() {
 		if changesKeys(http.MethodGet, name) {
 			return page{}, requestError{http.StatusConflict, errors.New(notice)}
 		}

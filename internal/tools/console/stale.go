@@ -1,12 +1,12 @@
 package console
 
 import (
+	"cmp"
 	"context"
 	"sync"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/authpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
@@ -17,6 +17,8 @@ const (
 	// A page waits confirmTimeout for a linearizable read. That covers an election with the default
 	// settings.
 	confirmTimeout = 3 * time.Second
+	// majorityTimeout takes its place for a request that fails without the read.
+	majorityTimeout = 5 * time.Second
 	// For outagePeriod after such a read has failed, pages wait only outageTimeout.
 	outagePeriod, outageTimeout = time.Minute, 500 * time.Millisecond
 )
@@ -61,7 +63,21 @@ func isConfirmed(ctx context.Context, c Cluster, timeout time.Duration) bool {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	_, err := c.API().MemberList(ctx)
-	return err == nil || (ctx.Err() == nil && !rpcerr.IsUnavailable(err))
+	return !isUnconfirmed(ctx, err)
+}
+
+// isUnconfirmed reports whether a linearizable read with that context has failed for lack of an
+// answer. A read that has waited for the user's limit on the rate was answered.
+func isUnconfirmed(ctx context.Context, err error) bool {
+	return err != nil && !rpcerr.ExceedsRate(err) && (ctx.Err() != nil || rpcerr.IsUnavailable(err))
+}
+
+// requireMajority returns errNoMajority unless the cluster answers a linearizable read.
+func (r *reader) requireMajority(ctx context.Context) error {
+	if isConfirmed(ctx, r.cluster, majorityTimeout) {
+		return nil
+	}
+	return cmp.Or(ctx.Err(), errNoMajority)
 }
 
 // confirm marks the page as stale unless the cluster has a majority.
@@ -94,8 +110,7 @@ func (kv staleKV) Get(ctx context.Context, key string, options ...clientv3.OpOpt
 
 		// A timeout, an unavailable member and a site that does not follow count as an outage. Any
 		// other error, such as a denied permission, is an answer, and the read is not repeated.
-		r.isStale = err != nil && (linearizableCtx.Err() != nil || rpcerr.IsUnavailable(err) ||
-			findSiteRefusal(err) != "")
+		r.isStale = isUnconfirmed(linearizableCtx, err) || findSiteRefusal(err) != ""
 		r.outage.record(!r.isStale)
 		if !r.isStale {
 			return res, err
@@ -106,16 +121,19 @@ func (kv staleKV) Get(ctx context.Context, key string, options ...clientv3.OpOpt
 
 // findReadable returns the key ranges that the user may read, and remembers them for an outage.
 // Reading roles needs a majority. So if the page is marked as stale, findReadable returns the
-// remembered ranges, or ErrPermissionDenied if they belong to another user.
+// remembered ranges of this user, if there are any.
 func (r *reader) findReadable(ctx context.Context) ([]folders.Range, error) {
 	client, memory := r.cluster.API(), r.outage
 	if r.isStale {
 		memory.mu.Lock()
-		defer memory.mu.Unlock()
-		if memory.user != client.Username { // no ranges of this user are known
-			return nil, rpctypes.ErrPermissionDenied
+		user, readable := memory.user, memory.readable
+		memory.mu.Unlock()
+		if user == client.Username {
+			return readable, nil
 		}
-		return memory.readable, nil
+		if err := r.requireMajority(ctx); err != nil { // a standby without its source has one
+			return nil, err
+		}
 	}
 
 	ranges, err := folders.ReadAllowedRanges(ctx, client, client.Username, authpb.READ)

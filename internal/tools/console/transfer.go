@@ -336,6 +336,11 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 		return p, err
 	}
 
+	if !r.isOn("move") {
+		r.query.Set("from", transfer.ChoosePrefix(bytes.NewReader(file.data), s.Name))
+		r.query.Set("move", "yes")
+	}
+
 	// The page shows the command line that does the same import.
 	command := "import" + r.leaseFlags()
 	from := r.importedPrefix()

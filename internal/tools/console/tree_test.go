@@ -19,6 +19,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/server/host"
+	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/folders"
 )
@@ -176,7 +177,9 @@ func (quietCluster) API() *clientv3.Client {
 	return &clientv3.Client{KV: emptyKV{}, Watcher: quietWatcher{}, Cluster: answeringMembers{}}
 }
 
-func (quietCluster) CheckConnection(context.Context) error { return nil }
+func (quietCluster) Reach(context.Context) (site.Role, error) { return "", nil }
+
+func (quietCluster) Endpoints() []string { return nil }
 
 type answeringMembers struct{ clientv3.Cluster }
 

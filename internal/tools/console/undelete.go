@@ -134,6 +134,8 @@ func (r *reader) findDeletedObjects(ctx context.Context, q *objectQuery) (*delet
 	}
 	if found.State.Saved != nil {
 		found.flags = r.cluster.ArchiveFlags()
+	} else if q.Since != "" { // as in readChanges
+		q.Since = formatNumber(found.State.Revision)
 	}
 
 	if found.Plan, err = found.Preview(ctx); err != nil {

@@ -22,6 +22,7 @@ func NewMemberConsole(m *host.Member) host.Console {
 			Password:    password,
 			DialTimeout: memberDialTimeout,
 			Timeout:     memberRequestTimeout,
+			AwaitsRate:  true,
 			Browser:     b,
 		})
 		if err != nil {
@@ -32,7 +33,7 @@ func NewMemberConsole(m *host.Member) host.Console {
 			// that the pages can show that user. This causes no login, which needs a password too.
 			client.Username = b.User()
 		}
-		return newSession(client, new(knownMembers)), nil
+		return newSession(client, new(knownMembers))
 	}
 	return console.New(console.Config{
 		Connect: connect, ClusterName: m.ClusterName, Member: m, Hosts: m.Hosts, IsReadOnly: m.IsReadOnly,

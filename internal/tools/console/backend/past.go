@@ -108,7 +108,7 @@ func (c *session) openPast(ctx context.Context, k revert.Keys) (*past.Client, er
 		return past.MembersOf(m), nil
 	}
 	return past.Open(ctx, past.Config{
-		Client: c.Client, Members: c.route.Load().members, LogIn: logIn, Archive: c.archive,
+		Client: c.Client, Members: c.anonymous(), LogIn: logIn, Archive: c.archive,
 		RequiresOwnCluster: true,
 	}, k)
 }

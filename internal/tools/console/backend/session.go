@@ -38,6 +38,7 @@ type session struct {
 	mu         sync.Mutex     // guards userClient and loggedIn
 	userClient *remote.Client // has the token of the user; nil until the first login
 	loggedIn   time.Time      // the time of the last successful login in openMembers
+	isRefused  atomic.Bool    // the last login has failed because the password no longer works
 
 	// route replaces Access and Members of the connection, which have only the operator's
 	// endpoints.
@@ -45,20 +46,18 @@ type session struct {
 
 	known     *knownMembers
 	untrusted untrustedMembers
-	role      knownRole
 }
 
-// route has the members that a session asks.
-type route struct {
-	access  *remote.Access
-	members past.Members // without a login
-}
-
-// newSession returns a session that asks the endpoints of its connection.
-func newSession(client *past.Connection, known *knownMembers) *session {
+// newSession returns a session that asks the endpoints of its connection. After an error, it closes
+// the connection.
+func newSession(client *past.Connection, known *knownMembers) (*session, error) {
+	first, err := newRoute(client.Access)
+	if err != nil {
+		return nil, errors.Join(err, client.Close())
+	}
 	c := &session{Connection: client, known: known}
-	c.route.Store(&route{client.Access, client.Members})
-	return c
+	c.route.Store(first)
+	return c, nil
 }
 
 // tokenLifetime is how long the console uses a token for the HTTP pages of members. A login costs a
@@ -91,34 +90,9 @@ func explainEndpoints(err error) error {
 	return err
 }
 
-// CheckConnection implements console.Cluster. If no endpoint answers, the session also uses the
-// other known members from then on.
-func (c *session) CheckConnection(ctx context.Context) error {
-	if c.Access.Browser != nil { // the connection is in memory
-		return nil
-	}
-	used := c.route.Load().access
-	err := used.CheckConnection(ctx, c.ActiveConnection())
-	wider := c.Access.WithFallbacks(c.known.listFallbacks())
-	if err == nil || slices.Equal(wider.Endpoints, used.Endpoints) {
-		return explainEndpoints(err)
-	}
-
-	members, err := remote.NewClient(wider.WithoutUser())
-	if err != nil {
-		return err
-	}
-	c.route.Store(&route{wider, past.MembersOf(members)})
-	c.SetEndpoints(wider.GRPCEndpoints()...)
-	c.mu.Lock()
-	c.loggedIn = time.Time{} // the client of that login has the old URLs
-	c.mu.Unlock()
-	return explainEndpoints(wider.CheckConnection(ctx, c.ActiveConnection()))
-}
-
 // openMembers returns a client for the HTTP pages of members, with the rights of the user. It logs
-// in at the first call, and again after tokenLifetime. c.userClient keeps the client of the last
-// login.
+// in at the first call, and again after tokenLifetime. The client logs in once more if a member
+// refuses an older token. c.userClient keeps the client of the last login.
 //
 // If the login fails, as it does without a majority, openMembers returns the error together with a
 // client that can still ask for status pages. The client is nil if the endpoints or the
@@ -126,8 +100,11 @@ func (c *session) CheckConnection(ctx context.Context) error {
 func (c *session) openMembers() (*remote.Client, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if time.Since(c.loggedIn) > tokenLifetime {
+	opened := time.Now()
+	if opened.Sub(c.loggedIn) > tokenLifetime {
 		m, err := remote.LogIn(c.userAccess())
+		// A login over HTTP has only the text of the error.
+		c.isRefused.Store(err != nil && errors.Is(rpcerr.Mentioned(err.Error()), rpctypes.ErrAuthFailed))
 		if err != nil {
 			// The console that a member serves can identify the user only by a token, so it reuses
 			// that of its last login. "dolmen console" needs no token: it sends the password with
@@ -144,49 +121,44 @@ func (c *session) openMembers() (*remote.Client, error) {
 	// Each caller gets its own copy, because RequestJSON reorders the URLs without a lock.
 	own := *c.userClient
 	own.URLs = slices.Clone(own.URLs)
+	if c.Password != "" && c.loggedIn.Before(opened) {
+		own.RenewToken = sync.OnceValue(func() string { return c.renewToken(opened) })
+	}
 	return &own, nil
 }
 
-// askMembers calls ask with the result of openMembers, unless the password no longer works. ask
-// reports whether members have withheld their answer. The token may then have been revoked, so
-// askMembers tries once more after a new login.
-func (c *session) askMembers(ask func(m *remote.Client, loginErr error) (isWithheld bool)) error {
-	begun := time.Now()
-	for {
-		m, err := c.openMembers()
-		if m == nil {
-			return err
-		}
-		if err != nil && errors.Is(rpcerr.Mentioned(err.Error()), rpctypes.ErrAuthFailed) { // also over HTTP
-			return rpctypes.ErrAuthFailed
-		}
-		if !ask(m, err) || err != nil || !c.dropLoginBefore(begun) {
-			return nil
-		}
-	}
-}
-
-// dropLoginBefore makes openMembers log in again, if the user has a password and the last login is
-// older than t. It reports whether it has done so.
-func (c *session) dropLoginBefore(t time.Time) bool {
+// renewToken returns the token of a login that is not older than since, or "" if that fails.
+func (c *session) renewToken(since time.Time) string {
 	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.Password == "" || !c.loggedIn.Before(t) {
-		return false
+	if c.loggedIn.Before(since) {
+		c.loggedIn = time.Time{}
 	}
-	c.loggedIn = time.Time{}
-	return true
+	c.mu.Unlock()
+
+	m, err := c.openMembers()
+	if err != nil {
+		return ""
+	}
+	return m.Token
 }
 
-// fetchAsAdmin returns the result of fetch, which reads a page that is only for administrators.
-func fetchAsAdmin[T any](c *session, fetch func(*remote.Client) (T, error)) (page T, err error) {
-	refusal := c.askMembers(func(m *remote.Client, loginErr error) bool {
-		if err = loginErr; err == nil {
-			page, err = fetch(m)
-		}
-		return errors.Is(err, remote.ErrNoAdministrator)
-	})
-	return page, classifyRefusal(cmp.Or(refusal, err))
+// askMembers calls ask with the result of openMembers. If a login finds that the password no longer
+// works, the error is ErrAuthFailed.
+func askMembers[T any](c *session, ask func(m *remote.Client, loginErr error) (*T, error)) (page *T, err error) {
+	m, err := c.openMembers()
+	if m != nil && !c.isRefused.Load() {
+		page, err = ask(m, err)
+	}
+
+	switch {
+	case c.isRefused.Load():
+		return nil, rpctypes.ErrAuthFailed
+	case errors.Is(err, remote.ErrNoAdministrator):
+		return nil, console.ErrNotAdministrator
+	case errors.Is(err, remote.ErrNoPage):
+		return nil, console.ErrNotDolmen
+	}
+	return page, err
 }
 
 // userAccess returns the access of the user, with the short timeout that "status" has for a login.
@@ -201,7 +173,7 @@ func (c *session) userAccess() *remote.Access {
 
 // FindTimes implements console.Cluster.
 func (c *session) FindTimes(ctx context.Context, revisions []int64) map[int64]time.Time {
-	return c.route.Load().members.FindTimes(ctx, revisions)
+	return c.anonymous().FindTimes(ctx, revisions)
 }
 
 // FindOrigins implements console.Cluster. It returns the time and the user of each revision's
@@ -244,30 +216,42 @@ func (c *session) findWriters(
 
 // ReadStatus implements console.Cluster. Like the command, it goes on without a login if the
 // cluster has no majority.
-func (c *session) ReadStatus(ctx context.Context, withSamples bool) (status *console.Status, err error) {
-	err = c.askMembers(func(members *remote.Client, _ error) bool {
-		status = readStatus(ctx, members, c.known, c.flags(), remote.SurveyOptions{
+func (c *session) ReadStatus(ctx context.Context, withSamples bool) (*console.Status, error) {
+	return askMembers(c, func(members *remote.Client, _ error) (*console.Status, error) {
+		status := readStatus(ctx, members, c.known, c.flags(), remote.SurveyOptions{
 			PrefersToken: true, WithSamples: withSamples, Skipped: c.untrusted.list(time.Now()),
 		})
 		c.untrusted.remember(status.Cluster)
-		return status.Cluster.NeedsUser() && !status.IsTenant
+		return status, nil
 	})
-	if err != nil {
-		return nil, err
-	}
-	return status, nil
 }
 
 // ReadTop implements console.Cluster.
 func (c *session) ReadTop(ctx context.Context) (*telemetry.TopPage, error) {
-	return fetchAsAdmin(c, func(m *remote.Client) (*telemetry.TopPage, error) { return m.FetchTop(ctx) })
+	return askMembers(c, func(m *remote.Client, loginErr error) (*telemetry.TopPage, error) {
+		if loginErr != nil {
+			return nil, loginErr
+		}
+		return m.FetchTop(ctx)
+	})
 }
 
-// ReadBackup implements console.Cluster. It asks a member for the status of the continuous backup.
+// ReadBackup implements console.Cluster. It asks the member that writes the backup, and has it list
+// the archive.
 func (c *session) ReadBackup(ctx context.Context) (*console.Backup, error) {
-	found, err := fetchAsAdmin(c, func(m *remote.Client) (*console.Backup, error) {
-		status, err := m.FetchBackupStatus(ctx)
-		return &console.Backup{BackupStatus: status}, err
+	found, err := askMembers(c, func(m *remote.Client, loginErr error) (*console.Backup, error) {
+		if loginErr != nil {
+			return nil, loginErr
+		}
+		if _, err := m.FetchBackupStatus(ctx); err != nil { // it also moves a voter that answers to the front
+			return nil, err
+		}
+
+		searchCtx, cancel := context.WithTimeout(ctx, silenceTimeout)
+		defer cancel()
+		members := past.Members{URLs: slices.Concat(m.URLs[:1], c.known.listFallbacks()), GetJSON: m.GetJSON}
+		b := &console.Backup{Member: cmp.Or(members.FindBackupWriter(searchCtx), m.URLs[0])}
+		return b, m.GetJSON(ctx, b.Member+protocol.BackupStatusPath+"?"+protocol.RangesParameter, &b.BackupStatus)
 	})
 	if err != nil {
 		return nil, err
@@ -280,18 +264,6 @@ func (c *session) ReadBackup(ctx context.Context) (*console.Backup, error) {
 		found.Fetch += " --line=" + c.Quote(found.Timeline)
 	}
 	return found, nil
-}
-
-// classifyRefusal returns the error of the console for a page that a member does not have, or does
-// not show to this user. It passes other errors on.
-func classifyRefusal(err error) error {
-	switch {
-	case errors.Is(err, remote.ErrNoAdministrator):
-		return console.ErrNotAdministrator
-	case errors.Is(err, remote.ErrNoPage):
-		return console.ErrNotDolmen
-	}
-	return err
 }
 
 // IdentifyObject implements console.Cluster.

@@ -14,10 +14,11 @@ import (
 // TestConsoleCommandLine: the command that a page shows names the key of the page, or there is
 // none.
 func TestConsoleCommandLine(t *testing.T) {
-	c := newSession(&past.Connection{
+	c, err := newSession(&past.Connection{
 		Access: &remote.Access{Endpoints: []string{"a:1", "b:1"}},
 		Client: &revert.Client{Client: &clientv3.Client{}},
 	}, nil)
+	require.NoError(t, err)
 	begin := "dolmen ctl get --endpoints=a:1,b:1"
 	require.Equal(t, begin+" k", c.Command("ctl get", "k"))
 	require.Equal(t, begin+" 'a b'", c.Command("ctl get", "a b"))

@@ -29,6 +29,7 @@ type Standalone struct {
 // it uses the credentials in the flags.
 func (c *Standalone) Connect(_ *host.Browser, name, password string) (console.Cluster, error) {
 	a := *c.Access
+	a.AwaitsRate = true
 	if name != "" {
 		a.User, a.Password, a.Token = name, password, ""
 	}
@@ -55,7 +56,10 @@ func (c *Standalone) Connect(_ *host.Browser, name, password string) (console.Cl
 		// The pages need the name to read the user's roles. It causes no login without a password.
 		client.Username = a.FindImpliedUser()
 	}
-	s := newSession(client, &c.known)
+	s, err := newSession(client, &c.known)
+	if err != nil {
+		return nil, err
+	}
 	s.tlsFlags, s.archive, s.archiveFlags = c.TLSFlags, c.Archive, c.ArchiveFlags
 	return s, nil
 }

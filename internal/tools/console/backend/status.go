@@ -3,6 +3,7 @@ package backend
 import (
 	"context"
 	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -34,8 +35,15 @@ func readStatus(
 	}
 }
 
+// lastingHarm has the notes that pages show as warnings. "dolmen status" does not fail for them,
+// because they are over. But the disk may still be bad, and the states stay lost.
+var lastingHarm = []string{"repaired", "recent-gap"}
+
 func convertProblems(reported []diagnosis.Reported) (all []console.Problem) {
 	for _, p := range reported {
+		if slices.Contains(lastingHarm, p.Problem) {
+			p.Severity = diagnosis.Warning
+		}
 		all = append(all, console.Problem{
 			Key: p.Problem, Severity: p.Severity, Member: p.Member,
 			Sentence: p.Headline(), Advice: p.Advice, Command: p.Command,

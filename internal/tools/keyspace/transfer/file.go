@@ -1,6 +1,7 @@
 package transfer
 
 import (
+	"bytes"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -52,6 +53,22 @@ func readFile(file io.Reader, lines keyLines, fn func(entry) error) (origin, err
 	r := fileReader{scanner: s, fn: fn, lines: lines}
 	err = r.readAll()
 	return r.origin, err
+}
+
+// ChoosePrefix returns the prefix of the keys of a file that an import into a folder most likely
+// means. That is the folder, unless the file is the export of one prefix and has no key there.
+func ChoosePrefix(file io.Reader, folder string) string {
+	errInFolder := errors.New("the file has a key in the folder")
+	exported, err := readFile(file, keyLines{}, func(e entry) error {
+		if bytes.HasPrefix(e.Key, []byte(folder)) {
+			return errInFolder
+		}
+		return nil
+	})
+	if err != nil || len(exported) != 1 { // the import reports a mistake in the file
+		return folder
+	}
+	return exported[0]
 }
 
 func (r *fileReader) readAll() error {
