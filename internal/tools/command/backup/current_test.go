@@ -77,3 +77,34 @@ func TestPruneEndsDelay(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, archive.KeepNotes{present}, notes)
 }
+
+// TestPruneInSharedTarget: without --cluster, the period must suit every cluster.
+func TestPruneInSharedTarget(t *testing.T) {
+	dir, prod, test := recordTwo(t)
+	note := func(r *commandtest.Recorder, age, keep time.Duration) {
+		n := archive.KeepNote{Cluster: r.Timeline, Time: time.Now().Add(-age), Keep: keep}
+		require.NoError(t, r.Target.Create(t.Context(), n.Name(), strings.NewReader("")))
+	}
+	requireRefused := func(reason string) {
+		t.Helper()
+		before := run(t, "list", dir, "--json")
+		text := refuse(t, command.StatusAmbiguous, "prune", dir, "--keep=30s", "--yes")
+		require.Contains(t, text, "--cluster="+prod.Timeline+" ("+reason)
+		require.Equal(t, before, run(t, "list", dir, "--json"))
+	}
+	const year = 365 * 24 * time.Hour
+
+	note(test, year, 30*time.Second)
+	requireRefused("has recorded no period")
+	note(prod, year, year)
+	requireRefused("keeps older states")
+	run(t, "prune", dir, "--keep=365d", "--yes")
+
+	// A shorter period of production counts only after its week.
+	note(prod, time.Hour, 30*time.Second)
+	requireRefused("keeps older states")
+	note(prod, archive.ShorteningDelay+time.Hour, 30*time.Second)
+	removed := run(t, "prune", dir, "--keep=30s", "--yes")
+	require.Contains(t, removed, prod.Fulls[0].Name())
+	require.Contains(t, removed, test.Fulls[0].Name())
+}

@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -44,6 +45,9 @@ in the future, the period is counted back from now. Members also remove expired 
 more than this command does. After --backup-keep has become shorter, they wait a week. This command
 ends that wait, if --keep is the shorter period.
 
+If several clusters share the target, the command acts on all of them only if --keep is at least the
+period that each has recorded there. Otherwise, choose one with --cluster.
+
 The command always keeps the newest state of each cluster, and never touches unrelated files.`,
 		Example: "  dolmen backup prune s3://bucket/prod --keep 30d --dry-run\n  dolmen backup prune s3://bucket/prod --keep 30d --yes",
 		Args:    command.OneArgument("target"),
@@ -68,6 +72,9 @@ The command always keeps the newest state of each cluster, and never touches unr
 					return err
 				}
 
+				if err := checkSharedPeriod(ctx, a.Target, clusters, period, time.Now()); err != nil {
+					return err
+				}
 				names, err := prune(ctx, a, clusters, period, time.Now(), dryRun)
 				if err != nil {
 					return err
@@ -108,6 +115,43 @@ func parsePeriod(text string) (time.Duration, error) {
 		return 0, fmt.Errorf("--keep=%s is not a period; give one such as 30d or 12h", text)
 	}
 	return period, nil
+}
+
+// errOtherPeriod refuses to apply a period to a cluster for which it may not be meant.
+var errOtherPeriod = errors.New("several clusters share this target, and --keep may not be meant for all of them")
+
+// checkSharedPeriod returns errOtherPeriod if there are several clusters, and keep may be shorter
+// than the retention period of one.
+func checkSharedPeriod(
+	ctx context.Context, t archive.Target, clusters []*archive.Cluster, keep time.Duration, now time.Time,
+) error {
+	if len(clusters) < 2 {
+		return nil
+	}
+
+	choices, suitsAll := "", true
+	for _, c := range clusters {
+		notes, err := archive.ReadKeepNotes(ctx, t, c.ID)
+		if err != nil {
+			return err
+		}
+
+		inForce, _ := notes.InForce(keep, now)
+		fact := "keeps no more than that"
+		switch {
+		case len(notes) == 0:
+			fact, suitsAll = "has recorded no period", false
+		case inForce != keep:
+			fact, suitsAll = "keeps older states", false
+		}
+		choices += fmt.Sprintf("\n  --cluster=%s (%s)", command.Quote(cmp.Or(c.Label, c.ID)), fact)
+	}
+	if suitsAll {
+		return nil
+	}
+	return command.NewExitError(command.StatusAmbiguous, fmt.Errorf(
+		"%w; nothing was removed. `dolmen backup list` shows their members. Add one of these flags:%s",
+		errOtherPeriod, choices))
 }
 
 // describePruned says how many objects prune removes, and from when on states can be restored
