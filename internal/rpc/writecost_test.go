@@ -22,7 +22,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// heldWrites is a server with 1 MiB for writes, which answers none until proceed is closed.
+// heldWrites is a server that answers no write until proceed is closed.
 type heldWrites struct {
 	server  *Server
 	pipes   *pipes
@@ -31,9 +31,7 @@ type heldWrites struct {
 	proceed chan struct{}
 }
 
-func startHeldWrites(t *testing.T, isNonBlocking bool) *heldWrites {
-	budget := machine.DivideMemory(16<<20, machine.Memory{})
-	budget.Writes = 1 << 20
+func startHeldWrites(t *testing.T, budget machine.Budget, isNonBlocking bool) *heldWrites {
 	h := &heldWrites{pipes: newPipes(), intake: request.NewIntake(budget), proceed: make(chan struct{})}
 	hold := func() {
 		h.serving.Add(1)
@@ -102,7 +100,9 @@ func TestWritesAreCounted(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				h := startHeldWrites(t, test.isNonBlocking)
+				budget := machine.DivideMemory(16<<20, machine.Memory{})
+				budget.Writes = 1 << 20
+				h := startHeldWrites(t, budget, test.isNonBlocking)
 				results := make(chan error, burst+2)
 				send := func(conn *grpc.ClientConn, method string, req proto.Message) {
 					go func() { results <- conn.Invoke(t.Context(), method, req, &emptypb.Empty{}) }()
@@ -134,6 +134,30 @@ func TestWritesAreCounted(t *testing.T) {
 			})
 		})
 	}
+}
+
+// TestManyTransactions: a small member admits the load of etcd's `benchmark txn-put`.
+func TestManyTransactions(t *testing.T) {
+	const count = 900
+	put := &pb.PutRequest{Key: make([]byte, 8), Value: make([]byte, 95)}
+	op := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}
+	txn := &pb.TxnRequest{Success: slices.Repeat([]*pb.RequestOp{op}, 128)}
+
+	synctest.Test(t, func(t *testing.T) {
+		h := startHeldWrites(t, machine.DivideMemory(256<<20, machine.Memory{}), false)
+		conn, results := h.dial(t, false), make(chan error, count)
+		for range count {
+			go func() { results <- conn.Invoke(t.Context(), pb.KV_Txn_FullMethodName, txn, &emptypb.Empty{}) }()
+		}
+		synctest.Wait()
+		served := h.serving.Load()
+		close(h.proceed)
+
+		require.EqualValues(t, count, served)
+		for range count {
+			require.NoError(t, <-results)
+		}
+	})
 }
 
 // TestExactBuffers: grpc-go's own codec would take 1 MiB for this message.
