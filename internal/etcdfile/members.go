@@ -248,6 +248,10 @@ var ErrDamagedMessage = errors.New("the message of the snapshot is damaged")
 // false if there is none. Dolmen always sends one, so a message without it comes from a member of
 // etcd.
 func DecodeChecksum(data []byte) (sum [sha256.Size]byte, found bool, err error) {
+	if len(data) == 0 { // etcd 3.8 has no v2 store
+		return sum, false, nil
+	}
+
 	var s struct{ Dolmen *dolmenExtras }
 	if err := json.Unmarshal(data, &s); err != nil {
 		return sum, false, fmt.Errorf("%w: %w", ErrDamagedMessage, err)

@@ -91,8 +91,11 @@ func TestDecodeChecksum(t *testing.T) {
 	_, found, err = DecodeChecksum([]byte(`{"Root":{"Path":"/"},"Stats":{"getSuccess":1},"CurrentVersion":2}`))
 	require.NoError(t, err)
 	require.False(t, found, "etcd writes none")
+	_, found, err = DecodeChecksum(nil)
+	require.NoError(t, err)
+	require.False(t, found, "etcd 3.8 sends no data at all")
 	for _, text := range []string{
-		"", "{", `{"Dolmen":{}}`, `{"Dolmen":{"SHA256":"00"}}`, `{"Dolmen":{"SHA256":"zz"}}`, `{"Dolmen":1}`,
+		"{", `{"Dolmen":{}}`, `{"Dolmen":{"SHA256":"00"}}`, `{"Dolmen":{"SHA256":"zz"}}`, `{"Dolmen":1}`,
 	} {
 		_, _, err := DecodeChecksum([]byte(text))
 		require.ErrorIs(t, err, ErrDamagedMessage, text)
