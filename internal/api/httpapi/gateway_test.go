@@ -200,7 +200,7 @@ func TestGatewayIsOffWithoutOne(t *testing.T) {
 func TestCommonNamesAreNotLost(t *testing.T) {
 	counts := true
 	f := newFixture(t, &member{}, func(c *Config) {
-		c.Gateway, c.NamesInCertificates = newGateway(t), func() bool { return counts }
+		c.Gateway, c.CertificatesNameUsers, c.HasUsers = newGateway(t), true, func() bool { return counts }
 	})
 	ask := func(path, name string) int {
 		r := httptest.NewRequest(http.MethodPost, path, strings.NewReader(`{"key":"YQ=="}`))

@@ -4,7 +4,6 @@ package httpapi
 
 import (
 	"context"
-	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -219,10 +218,28 @@ type AccessConfig struct {
 	// HostWhitelist lists the host names under which clients without TLS may reach the member. An
 	// empty list or "*" allows all.
 	HostWhitelist []string
-	// NamesInCertificates reports whether authentication is enabled and identifies users by the
-	// common name of their certificates. It may be nil. AccessControl refuses requests of such
-	// users to the JSON gateway, which does not pass their names on to the services.
-	NamesInCertificates func() bool
+	// HasUsers reports whether authentication is on. It may be nil.
+	HasUsers func() bool
+	// CertificatesNameUsers is true if authentication identifies users by the common name of their
+	// certificates. AccessControl refuses requests of such users to the JSON gateway, which does
+	// not pass their names on to the services.
+	CertificatesNameUsers bool
+}
+
+func (c *AccessConfig) hasUsers() bool { return c.HasUsers != nil && c.HasUsers() }
+
+// certificateUser returns the user that the certificate of a request names while authentication is
+// on, or "".
+func (c *AccessConfig) certificateUser(r *http.Request) string {
+	if !c.CertificatesNameUsers || r.TLS == nil {
+		return ""
+	}
+	for _, chain := range r.TLS.VerifiedChains {
+		if len(chain) > 0 && chain[0].Subject.CommonName != "" {
+			return chain[0].Subject.CommonName
+		}
+	}
+	return ""
 }
 
 // AccessControl is the handler of the client URLs. It checks each request by an AccessConfig, and
@@ -301,14 +318,8 @@ func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // names a user. The gateway does not pass this user on to the services, so the request would be
 // executed without it.
 func (a *AccessControl) losesIdentity(r *http.Request) bool {
-	if r.TLS == nil || a.cfg.Gateway == nil || a.cfg.NamesInCertificates == nil ||
-		!strings.HasPrefix(r.URL.Path, "/v3/") ||
-		!a.cfg.NamesInCertificates() {
-		return false
-	}
-	return slices.ContainsFunc(r.TLS.VerifiedChains, func(chain []*x509.Certificate) bool {
-		return len(chain) > 0 && chain[0].Subject.CommonName != ""
-	})
+	return a.cfg.Gateway != nil && strings.HasPrefix(r.URL.Path, "/v3/") &&
+		a.cfg.certificateUser(r) != "" && a.cfg.hasUsers()
 }
 
 // unknownHostText returns the text for a refused host name. It begins with etcd's sentence, which

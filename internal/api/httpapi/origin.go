@@ -5,7 +5,6 @@ import (
 	"net"
 	"net/http"
 	"net/url"
-	"path"
 	"slices"
 	"strings"
 )
@@ -27,7 +26,7 @@ func (a *AccessControl) admitOrigin(w http.ResponseWriter, r *http.Request) erro
 		addCORS(w, origin)
 	case !isSameOrigin(r, origin):
 		return fmt.Errorf("dolmen: pages from %.200q may not use this member; add that origin to --cors", origin)
-	case r.TLS == nil && a.mayBeRebound(origin):
+	case r.TLS == nil && a.mayBeRebound(origin) && !a.cfg.hasUsers(): // a stranger's page has no login
 		return fmt.Errorf("dolmen: this member has no TLS, and does not know the host name in %.200q; "+
 			"add that origin to --cors", origin)
 	}
@@ -49,8 +48,12 @@ func (a *AccessControl) mayBeRebound(origin string) bool {
 	}
 
 	// No registry sells a name without a dot, or one below these domains.
-	private := []string{".svc", ".local", ".internal", ".localhost"}
-	return strings.Contains(host, ".") && !slices.Contains(private, path.Ext(host))
+	private := []string{
+		".svc", ".local", ".internal", ".localhost", ".localdomain", ".lan", ".home", ".home.arpa", ".corp", ".consul",
+		".test",
+	}
+	isBelow := func(domain string) bool { return strings.HasSuffix(host, domain) }
+	return strings.Contains(host, ".") && !slices.ContainsFunc(private, isBelow)
 }
 
 // RefuseBrowsers returns a handler for the peer URLs, which no page may use. It refuses requests

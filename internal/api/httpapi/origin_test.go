@@ -13,8 +13,10 @@ import (
 
 // TestUnknownHostOfAPage: without TLS, a page's own host must be one that no stranger can control.
 func TestUnknownHostOfAPage(t *testing.T) {
+	hasUsers := false
 	a := newAccessControl(Config{Logger: zap.NewNop(), AccessConfig: AccessConfig{
-		CORS: []string{"http://allowed.example"}, OwnHosts: []string{"Own.example"},
+		HasUsers: func() bool { return hasUsers },
+		CORS:     []string{"http://allowed.example"}, OwnHosts: []string{"Own.example"},
 	}}, nil)
 	admit := func(origin string, secure *tls.ConnectionState) error {
 		r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, origin+"/v3/watch", nil)
@@ -23,7 +25,9 @@ func TestUnknownHostOfAPage(t *testing.T) {
 		return a.admitOrigin(httptest.NewRecorder(), r)
 	}
 
-	for _, host := range []string{"unknown.example", "unknown.example.:2379", "a.svc.example", "internal.example"} {
+	for _, host := range []string{
+		"unknown.example", "unknown.example.:2379", "a.svc.example", "internal.example", "myhome.arpa",
+	} {
 		require.Error(t, admit("http://"+host, nil), host)
 		require.NoError(t, admit("https://"+host, &tls.ConnectionState{}), host)
 		require.NoError(t, admit("https://"+host, nil), "a proxy terminates TLS")
@@ -31,9 +35,17 @@ func TestUnknownHostOfAPage(t *testing.T) {
 	for _, host := range []string{
 		"allowed.example", "own.example:2379", "192.0.2.1:2379", "[::1]:2379", "localhost", "etcd:2379",
 		"etcd.shop.svc", "etcd.shop.svc.cluster.local.:2379", "host.docker.internal",
+		"etcd.lan", "etcd.home.arpa", "etcd.service.consul",
 	} {
 		require.NoError(t, admit("http://"+host, nil), host)
 	}
+
+	// With authentication, any name passes, but still no page of another site.
+	hasUsers = true
+	require.NoError(t, admit("http://unknown.example", nil))
+	r := httptest.NewRequest(http.MethodGet, "http://own.example/v3/watch", nil)
+	r.Header.Set("Origin", "http://unknown.example")
+	require.Error(t, a.admitOrigin(httptest.NewRecorder(), r))
 }
 
 // TestFirstRefusedOriginIsLogged: behind a proxy that changes Host, a client sees only the status.
