@@ -12,8 +12,9 @@ import (
 )
 
 // A start must take the files of etcd, which ignores unknown keys and takes the last of two equal
-// ones. So it refuses only the slips that lose a value or a protection. A reload and
-// `dolmen check-config` have no such duty, and report every slip.
+// ones. So it refuses only the slips that lose a protection, a value of a section, or a value of a
+// setting that etcd lacks. A reload and `dolmen check-config` have no such duty, and report every
+// slip.
 
 // ErrDuplicateKey refuses a configuration file in which a second key discards a value of the first.
 var ErrDuplicateKey = errors.New("a setting in the configuration file would have no effect")
@@ -47,15 +48,38 @@ func (c *Config) checkNoNewSlips(next *Config) error {
 	return fmt.Errorf("%w: %s", ErrSlip, strings.Join(slices.Compact(added), ", and "))
 }
 
-// checkDuplicateKeys returns ErrDuplicateKey if a duplicate key discards a value.
+// checkDuplicateKeys returns ErrDuplicateKey if a duplicate key discards a value by mistake.
 func (c *Config) checkDuplicateKeys() error {
 	for _, d := range c.duplicateKeys {
-		if d.discards != "" {
-			return fmt.Errorf("%w: %s has %s in lines %d and %d, and the second discards %s; keep one of them",
-				ErrDuplicateKey, c.File.Path, d.key, d.firstLine, d.secondLine, d.discards)
+		for _, key := range slices.Sorted(maps.Keys(d.first)) {
+			if c.losesValue(d, key) {
+				return fmt.Errorf("%w: %s has %s in lines %d and %d, and the second discards %s; keep one of them",
+					ErrDuplicateKey, c.File.Path, d.key, d.firstLine, d.secondLine, key)
+			}
 		}
 	}
 	return nil
+}
+
+// losesValue reports whether a start must refuse what a duplicate does to one of its first values.
+func (c *Config) losesValue(d duplicateKey, key string) bool {
+	options := allOptions(defaultWith(c.engines))
+	i := slices.IndexFunc(options, func(o *option) bool {
+		return o.key != "" && strings.HasPrefix(strings.ToLower(key)+".", o.key+".")
+	})
+	had := d.first[key]
+	has, isRepeated := d.second[key]
+	if i < 0 || had == "" || had == has {
+		return false
+	}
+
+	o := options[i]
+	if isSection(d.key) && !isRepeated {
+		byDefault := o.Value.String()
+		return o.Value.Set(had) != nil || o.Value.String() != byDefault
+	}
+	isOwn := strings.HasSuffix(o.Usage, " Dolmen only.")
+	return isOwn || d.differsInCase
 }
 
 // isFormerKey reports whether older versions of etcd had a key that has no option here. Many files
@@ -74,8 +98,12 @@ type duplicateKey struct {
 	key                   string // with its sections
 	firstLine, secondLine int
 
-	// discards is a key whose value only the first one has, or "" if there is none.
-	discards string
+	// first and second have the texts below the two keys, by their paths.
+	first, second map[string]string
+
+	// differsInCase is true if YAML takes the two for different keys. Their order then does not
+	// decide which one counts.
+	differsInCase bool
 }
 
 // outline has the facts of a configuration file that are lost when it is converted to JSON.
@@ -130,8 +158,13 @@ func (o *outline) addSection(prefix string, section *yaml.Node, aliased map[*yam
 			path = strings.ToLower(path)
 		}
 		if first, found := seen[path]; found {
-			o.duplicates = append(o.duplicates,
-				duplicateKey{path, first.key.Line, p.key.Line, findDiscarded(path, first.value, p.value)})
+			d := duplicateKey{
+				key: path, firstLine: first.key.Line, secondLine: p.key.Line,
+				first: map[string]string{}, second: map[string]string{}, differsInCase: first.key.Value != p.key.Value,
+			}
+			collectValues(d.first, path, first.value)
+			collectValues(d.second, path, p.value)
+			o.duplicates = append(o.duplicates, d)
 		}
 		seen[path] = p
 
@@ -143,19 +176,6 @@ func (o *outline) addSection(prefix string, section *yaml.Node, aliased map[*yam
 }
 
 func isMergeKey(key *yaml.Node) bool { return key.ShortTag() == "!!merge" }
-
-// findDiscarded returns the path of a value in first that second lacks or changes, or "".
-func findDiscarded(path string, first, second *yaml.Node) string {
-	had, has := map[string]string{}, map[string]string{}
-	collectValues(had, path, first)
-	collectValues(has, path, second)
-	for _, key := range slices.Sorted(maps.Keys(had)) {
-		if had[key] != "" && had[key] != has[key] {
-			return key
-		}
-	}
-	return ""
-}
 
 // collectValues adds the texts in a node to values, by their paths. A list has the text of its
 // flag.

@@ -26,12 +26,16 @@ func TestSlips(t *testing.T) {
 	}{
 		"another value":          {"prefix-limits: /a/=1GiB\nprefix-limits: /b/=1GiB", "prefix-limits is given twice", true},
 		"another case":           {"name: a\nName: b", "name is given twice", true},
-		"in a section":           {clients + files + "  key-file: other", "key-file is given twice", true},
-		"in JSON":                {`{"name": "a", "name": "b"}`, "name is given twice", true},
+		"in JSON":                {`{"backup-keep": "9d", "backup-keep": "1d"}`, "backup-keep is given twice", true},
 		"in a value":             {"prefix-limits: {/a/: 1GiB, /a/: 2GiB}", "/a/ is given twice", true},
 		"a section loses a key":  {clients + files + clients + "  cert-file: c", "security is given twice", true},
 		"an empty section after": {"name: a\n" + clients + files + clients, "security is given twice", true},
 
+		"a setting of etcd": {"force-new-cluster: false\nforce-new-cluster: true", "cluster is given twice", false},
+		"in a section":      {clients + files + "  key-file: other", "key-file is given twice", false},
+		"a section loses a default": {
+			clients + "  auto-tls: false\n  cert-file: old\n" + clients + files, "security is given twice", false,
+		},
 		"an empty section before": {clients + clients + files, "security is given twice", false},
 		"an equal value":          {"host-whitelist: [a, b]\nhost-whitelist: 'a,b'", "whitelist is given twice", false},
 		"a larger section":        {clients + "  cert-file: c\n" + clients + files, "security is given twice", false},
@@ -68,6 +72,18 @@ func TestSlips(t *testing.T) {
 			require.EqualValues(t, 5, next.MaxTxnOps)
 		})
 	}
+}
+
+func TestLastLineCounts(t *testing.T) {
+	cfg := readText(t, "log-level: debug\nforce-new-cluster: false\nlog-level: warn\nforce-new-cluster: true")
+	require.NoError(t, cfg.CheckProtections())
+	require.True(t, cfg.ForceNewCluster)
+	require.Equal(t, "warn", cfg.Log.Level)
+
+	// The operator takes the appended line away while the member runs.
+	next, _, _, err := cfg.MergeFile(readText(t, "log-level: debug\nforce-new-cluster: false\nlog-level: warn"))
+	require.NoError(t, err)
+	require.False(t, next.ForceNewCluster)
 }
 
 func TestRootPasswordVariables(t *testing.T) {

@@ -156,8 +156,8 @@ func (m *loneMember) try(kind, way string) {
 	switch {
 	case isProtected && kind == "":
 		require.NoError(m.t, errors.Join(m.findEndedProtection(), m.ask("status")), "without a slip:\n%s", log)
-	case kind == givenTwice && way == asFlag && (m.name == "audit-log" || m.name == "data-dir"):
-		// The last flag counts, and is the operator's word for another place.
+	case kind == givenTwice && (m.name == "data-dir" || (way == asFlag && m.name == "audit-log")):
+		// The last flag or line counts, and is the operator's word for another place.
 	case isProtected && hasServed:
 		if err := m.findEndedProtection(); err != nil && m.ask("status") == nil {
 			complain(trueClaims, fmt.Errorf("status exits with 0, but %w", err))
