@@ -18,7 +18,13 @@ type DolmenVersion struct {
 	Now     time.Time `json:"now,omitzero"`
 	// Uptime is how long the member has been running, if the request has UptimeParameter.
 	Uptime time.Duration `json:"uptime,omitempty"`
+	// User is the user that the member takes from the request's certificate once authentication is
+	// on, if the request has UserParameter. Releases up to 1.6 do not tell it.
+	User string `json:"user,omitempty"`
 }
+
+// UserParameter is the query parameter that asks for DolmenVersion.User.
+const UserParameter = "user"
 
 // UptimeParameter is the query parameter that asks for DolmenVersion.Uptime.
 const UptimeParameter = "uptime"

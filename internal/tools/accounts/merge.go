@@ -3,6 +3,7 @@ package accounts
 import (
 	"fmt"
 
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
@@ -57,6 +58,8 @@ func (f *File) Merge(name string, other *File) error {
 
 // Check returns the error that a plan for a new cluster would have. It reads no passwords.
 func (f *File) Check() error {
-	_, err := NewPlan(&Cluster{}, f, Options{HasCertificate: true})
+	_, err := NewPlan(&Cluster{}, f, Options{
+		HasCertificate: true, CertificateUser: auth.RootUser, CertificateIssued: certs.Irrevocable,
+	})
 	return err
 }

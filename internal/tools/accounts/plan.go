@@ -11,6 +11,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/base/display"
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
@@ -33,6 +34,10 @@ type Options struct {
 
 	// HasCertificate is true if the caller has connected with a client certificate.
 	HasCertificate bool
+	// CertificateUser is the user that a member has shown to take from this certificate, or "".
+	CertificateUser string
+	// CertificateIssued is when a cluster key has issued it.
+	CertificateIssued certs.IssueTime
 
 	// Revoke returns a revocation of a name's certificates. It is nil if no member enforces one.
 	Revoke func(name string) auth.Revocation
@@ -145,14 +150,67 @@ func (p *planner) addRevocations() {
 // enableAuthentication comes last, because the caller may not have logged in. No plan turns
 // authentication off.
 func (p *planner) enableAuthentication() error {
-	if p.want.Authentication != On || p.have.Authentication == On {
+	if !p.enablesAuthentication() {
 		return nil
 	}
 	if !p.want.Users[auth.RootUser].isAdmin() && !p.have.Users[auth.RootUser].isAdmin() {
 		return fmt.Errorf("%w: authentication needs the user root with the role root; add it to the file", ErrLocksOut)
 	}
+	if !p.certifiesAdministrator() && !p.setsRootPassword() {
+		return fmt.Errorf("%w: no member shows that it will take an administrator from this command's certificate, "+
+			"and the file does not set root's password. Give root password-env or password-file, and leave out "+
+			"--keep-passwords; or use the cluster key. If you are sure that an administrator can log in, "+
+			"apply the file with \"authentication: off\", and then enable it with dolmen ctl", ErrLocksOut)
+	}
 	p.add("+ authentication: on", func(ctx context.Context, a clientv3.Auth) error { return errorOf(a.AuthEnable(ctx)) })
 	return nil
+}
+
+func (p *planner) enablesAuthentication() bool {
+	return p.want.Authentication == On && p.have.Authentication != On
+}
+
+// certifiesAdministrator reports whether the caller's certificate will be that of an administrator
+// after the plan.
+func (p *planner) certifiesAdministrator() bool {
+	name := p.CertificateUser
+	if at, found := p.want.Revocations[name]; found && p.CertificateIssued.IsRevoked(at, time.Now()) {
+		return false
+	}
+	return p.want.Users[name].isAdmin() || (!p.Prune && p.have.Users[name].isAdmin())
+}
+
+// setsRootPassword reports whether root is certain to have the file's password after the plan.
+func (p *planner) setsRootPassword() bool {
+	_, exists := p.have.Users[auth.RootUser]
+	return p.want.Users[auth.RootUser].Password != Source{} && (!exists || p.replacesRoot())
+}
+
+// replacesRoot reports whether root gets its password by being deleted and added again. A user that
+// was added without a password ignores a new one, and a cluster does not tell that while
+// authentication is off. The deletion must not revoke root's certificates.
+func (p *planner) replacesRoot() bool {
+	return p.enablesAuthentication() && !p.certifiesAdministrator() && p.Revoke == nil &&
+		slices.Contains(p.Outdated, auth.RootUser)
+}
+
+// replaceUser returns the requests that add a user anew, with its password and the roles that it
+// has after the plan.
+func (p *planner) replaceUser(name string) []request {
+	requests := []request{
+		func(ctx context.Context, a clientv3.Auth) error { return errorOf(a.UserDelete(ctx, name)) },
+		func(ctx context.Context, a clientv3.Auth) error {
+			return errorOf(a.UserAdd(ctx, name, p.Passwords[name]))
+		},
+	}
+	roles := p.want.Users[name].Roles
+	if !p.Prune {
+		roles = slices.Concat(roles, p.have.Users[name].Roles) // a second grant has no effect
+	}
+	for _, role := range roles {
+		requests = append(requests, grantRole(name, role))
+	}
+	return requests
 }
 
 func (p *planner) addRoles() {
@@ -191,9 +249,7 @@ func (p *planner) addUsers() {
 
 		for _, role := range want.Roles {
 			if !slices.Contains(have.Roles, role) {
-				p.add("+ user "+quote(name)+": role "+quote(role), func(ctx context.Context, a clientv3.Auth) error {
-					return errorOf(a.UserGrantRole(ctx, name, role))
-				})
+				p.add("+ user "+quote(name)+": role "+quote(role), grantRole(name, role))
 			}
 		}
 	}
@@ -303,10 +359,18 @@ func (p *planner) changePasswords() {
 	}
 	for _, name := range names {
 		text := "~ user " + quote(name) + ": new password from " + p.want.Users[name].Password.String()
+		if name == auth.RootUser && p.replacesRoot() {
+			p.add(text, p.replaceUser(name)...)
+			continue
+		}
 		p.add(text, func(ctx context.Context, a clientv3.Auth) error {
 			return errorOf(a.UserChangePassword(ctx, name, p.Passwords[name]))
 		})
 	}
+}
+
+func grantRole(user, role string) request {
+	return func(ctx context.Context, a clientv3.Auth) error { return errorOf(a.UserGrantRole(ctx, user, role)) }
 }
 
 func grant(role string, r Range, access Access) request {

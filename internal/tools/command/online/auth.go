@@ -14,6 +14,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/tools/accounts"
@@ -136,7 +137,7 @@ type applyCall struct {
 
 	file     *accounts.File // all files, merged
 	client   *accounts.Client
-	revokers revokers // asked only if the file lacks a user
+	revokers revokers // asked only if the plan depends on them
 }
 
 // authApplyCommand returns the command "auth apply".
@@ -166,7 +167,8 @@ standard input. Several files count as one, but each user and each role may be i
 
 Only --prune takes anything away, and it never removes a revocation. Deleting a user also revokes
 its certificates from the cluster key. To compare a password, the command logs in as its user. The
-command turns authentication on if the file says so, and never turns it off.
+command turns authentication on if the file says so, and never turns it off. To turn it on, it needs
+root's password in the file, or a certificate that the members take as that of an administrator.
 
 --check needs neither a cluster nor passwords, so it suits a pull request. It finds mistakes in the
 files, and roles that none of them defines.
@@ -349,7 +351,10 @@ func findCaller(a *remote.Access) string {
 func (c *applyCall) makePlan(ctx context.Context, a *remote.Access, have *accounts.Cluster) (accounts.Plan, error) {
 	o := accounts.Options{
 		Prune: c.prune, Caller: findCaller(a), Passwords: map[string]string{},
-		HasCertificate: a.Cert != "" || a.ClusterKey != "",
+		HasCertificate: a.Cert != "" || a.ClusterKey != "", CertificateIssued: certs.Irrevocable,
+	}
+	if pair, err := certs.ReadKeyPair(a.Cert, a.Key); err == nil { // it fails without these flags
+		_, o.CertificateIssued = certs.IssueOf(pair.Leaf)
 	}
 
 	existing := map[string]string{}
@@ -380,14 +385,17 @@ func (c *applyCall) makePlan(ctx context.Context, a *remote.Access, have *accoun
 		o.Outdated = slices.Sorted(maps.Keys(existing))
 	}
 
+	needsMembers := c.file.Authentication == accounts.On && have.Authentication != accounts.On
 	for name := range have.Users {
-		if _, stays := c.file.Users[name]; !stays {
-			if c.revokers, err = findRevokers(ctx, a); err != nil {
-				return accounts.Plan{}, err
-			}
-			break
+		_, stays := c.file.Users[name]
+		needsMembers = needsMembers || !stays
+	}
+	if needsMembers {
+		if c.revokers, err = findRevokers(ctx, a); err != nil {
+			return accounts.Plan{}, err
 		}
 	}
+	o.CertificateUser = c.revokers.user
 	if c.revokers.trustKey {
 		o.Revoke = c.revokers.newRevocation
 	}

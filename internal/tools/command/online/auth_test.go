@@ -101,6 +101,51 @@ func TestAuthApplyAuthentication(t *testing.T) {
 	require.ErrorIs(t, err, rpctypes.ErrUserEmpty)
 }
 
+// startWithTLS starts a member whose client URL has TLS, and returns that URL.
+func startWithTLS(t *testing.T, flags ...string) string {
+	url := "https://" + servertest.Address(t)
+	peer := "https://" + servertest.Address(t)
+	embedtest.Start(t, append(flags, "--bcrypt-cost=4", "--listen-client-urls="+url, "--advertise-client-urls="+url,
+		"--listen-peer-urls="+peer, "--initial-advertise-peer-urls="+peer, "--name=a", "--initial-cluster=a="+peer)...)
+	return url
+}
+
+// TestAuthApplyLeavesAnAdministrator: a certificate counts only if the member takes a user from it.
+func TestAuthApplyLeavesAnAdministrator(t *testing.T) {
+	dir, authority := t.TempDir(), servertest.NewAuthority(t, "ca")
+	write := func(name, text string) string { return servertest.WriteFile(t, dir, name, []byte(text)) }
+	ca := write("ca.crt", string(authority.PEM()))
+	cert, key := authority.Issue("a", []string{"127.0.0.1"}).WriteFiles(dir, "a")
+	served := []string{"--cert-file=" + cert, "--key-file=" + key, "--trusted-ca-file=" + ca, "--peer-auto-tls"}
+	apply := func(at string, status int, user, text string, flags ...string) string {
+		t.Helper()
+		cert, key := authority.Issue(user, nil).WriteFiles(dir, user)
+		out, errs := run(t, at, status, append([]string{"auth", "apply", write("access.yaml", text), "--yes",
+			"--cacert=" + ca, "--cert=" + cert, "--key=" + key}, flags...)...)
+		return out + errs
+	}
+	const on, root = "authentication: on\n", "users: {root: {roles: [root]}, app: {}}"
+
+	t.Run("the member takes no user", func(t *testing.T) {
+		at := startWithTLS(t, served...)
+		require.Contains(t, apply(at, command.StatusFailed, "root", on+root), "lock out")
+
+		// A root that was added without a password would ignore a mere change.
+		apply(at, command.StatusOK, "root", "authentication: off\n"+root)
+		write("password", "secret")
+		withPassword := on + "users: {root: {roles: [root], password-file: password}}"
+		apply(at, command.StatusOK, "root", withPassword)
+		require.Contains(t, apply(at, command.StatusOK, "root", withPassword, "--user=root:secret"), "nothing to")
+	})
+
+	t.Run("the member takes the user", func(t *testing.T) {
+		at := startWithTLS(t, append(served, "--client-cert-auth")...)
+		require.Contains(t, apply(at, command.StatusFailed, "app", on+root), "lock out")
+		apply(at, command.StatusOK, "root", on+root)
+		require.Contains(t, apply(at, command.StatusOK, "root", on+root), "nothing to change")
+	})
+}
+
 // TestRevocationEndsOnlyByUnrevoke: neither a role's deletion nor a file lifts a revocation, and
 // "certs unrevoke" revives no earlier certificate.
 func TestRevocationEndsOnlyByUnrevoke(t *testing.T) {
@@ -157,13 +202,7 @@ func TestRevokeReachesStandby(t *testing.T) {
 	key, err := certs.ReadClusterKey(path)
 	require.NoError(t, err)
 	keyFlag := "--cluster-key=" + path
-	start := func(flags ...string) string {
-		client, peer := "https://"+servertest.Address(t), "https://"+servertest.Address(t)
-		embedtest.Start(t, append(flags, keyFlag, "--listen-client-urls="+client, "--advertise-client-urls="+client,
-			"--listen-peer-urls="+peer, "--initial-advertise-peer-urls="+peer,
-			"--name=a", "--initial-cluster=a="+peer)...)
-		return client
-	}
+	start := func(flags ...string) string { return startWithTLS(t, append(flags, keyFlag)...) }
 	issue := func() (files certs.ClientFiles, works func(url string) bool) {
 		files, err := key.IssueClient("app", "app", time.Now(), time.Time{})
 		require.NoError(t, err)

@@ -170,6 +170,9 @@ type revokers struct {
 	// does not say so, but shows it by accepting the caller's.
 	trustKey bool
 
+	// user is the user that a member takes from the caller's certificate, or "".
+	user string
+
 	// ahead is the least by which the fastest clock of these members is ahead of the local one.
 	ahead time.Duration
 }
@@ -249,7 +252,7 @@ func askRevokers(ctx context.Context, a *remote.Access, urls []string) (found re
 	var asking sync.WaitGroup
 	for i, url := range urls {
 		asking.Go(func() {
-			errs[i] = client.GetJSON(ctx, url+protocol.DolmenVersionPath, &pages[i])
+			errs[i] = client.GetJSON(ctx, url+protocol.DolmenVersionPath+"?"+protocol.UserParameter, &pages[i])
 			arrivals[i] = time.Now()
 		})
 	}
@@ -258,6 +261,7 @@ func askRevokers(ctx context.Context, a *remote.Access, urls []string) (found re
 	for i, url := range urls {
 		acceptsKey := errs[i] == nil && a.ClusterKey != "" && strings.HasPrefix(url, "https://")
 		found.trustKey = found.trustKey || pages[i].Revokes || acceptsKey
+		found.user = cmp.Or(found.user, pages[i].User)
 
 		switch {
 		case pages[i].Revokes:
