@@ -10,6 +10,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"encoding/asn1"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -200,9 +201,23 @@ func newestOf(issuers []*issuer) *issuer {
 }
 
 // id returns the random end of the authority's name, which both authorities of a key have.
-func (i *issuer) id() string {
-	name := i.cert.Subject.CommonName
-	return name[strings.LastIndexByte(name, ' ')+1:]
+func (i *issuer) id() string { return idOf(i.cert.Subject) }
+
+func idOf(authority pkix.Name) string {
+	return authority.CommonName[strings.LastIndexByte(authority.CommonName, ' ')+1:]
+}
+
+// FindKeyIDs returns the IDs of the cluster keys among the encoded names of authorities.
+func FindKeyIDs(authorities [][]byte) (ids []string) {
+	for _, encoded := range authorities {
+		var parts pkix.RDNSequence
+		var name pkix.Name
+		_, _ = asn1.Unmarshal(encoded, &parts) // a damaged name has no unit
+		if name.FillFromRDNSequence(&parts); hasUnit(name, clientsUnit) {
+			ids = append(ids, idOf(name))
+		}
+	}
+	return ids
 }
 
 // bundleOf returns the certificates of some issuers.

@@ -32,8 +32,8 @@ type IssueTime int64
 // authorities, of members, and of programs that hold the key and could issue another one anyway.
 const Irrevocable IssueTime = -1
 
-// clockTolerance is how far the clock of an issuing machine may be ahead of a member's.
-const clockTolerance = time.Minute
+// ClockTolerance is how far the clock of an issuing machine may be ahead of a member's.
+const ClockTolerance = time.Minute
 
 func issuedURI(name string, at time.Time) *url.URL {
 	return &url.URL{Scheme: "urn", Opaque: issuedURN + at.UTC().Format(issueLayout) + ":" + url.QueryEscape(name)}
@@ -69,7 +69,7 @@ func IssueOf(leaf *x509.Certificate) (name string, at IssueTime) {
 // than the revocation.
 func (t IssueTime) IsRevoked(revoked, now time.Time) bool {
 	issued := time.Unix(0, int64(t))
-	return t != Irrevocable && (!issued.After(revoked) || issued.After(now.Add(clockTolerance)))
+	return t != Irrevocable && (!issued.After(revoked) || issued.After(now.Add(ClockTolerance)))
 }
 
 // RevokedAt returns the time of the last revocation of a name, and whether there is one.

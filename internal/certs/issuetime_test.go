@@ -57,8 +57,8 @@ func TestIsRevoked(t *testing.T) {
 	now, at := revoked.Add(time.Hour), IssueTime(revoked.UnixNano())
 	for issued, want := range map[IssueTime]bool{
 		0: true, at - 1: true, at: true, at + 1: false, Irrevocable: false,
-		IssueTime(now.Add(clockTolerance).UnixNano()):     false,
-		IssueTime(now.Add(clockTolerance).UnixNano()) + 1: true,
+		IssueTime(now.Add(ClockTolerance).UnixNano()):     false,
+		IssueTime(now.Add(ClockTolerance).UnixNano()) + 1: true,
 	} {
 		require.Equal(t, want, issued.IsRevoked(revoked, now), issued)
 	}

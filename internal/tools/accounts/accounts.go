@@ -27,6 +27,8 @@ type Set struct {
 
 	// Revocations has the time of the last revocation of each name's certificates. It may be nil.
 	Revocations map[string]time.Time
+	// ClusterKeys has the IDs of the keys that Encode names in each revocation.
+	ClusterKeys []string
 
 	Authentication Switch
 }

@@ -36,10 +36,39 @@ var ErrEmptyFile = errors.New("the file is empty")
 type File struct {
 	Set
 
+	// listed has all revocations, also several for a name. Set.Revocations has only the last ones.
+	listed []listedRevocation
 	// mentions has each role of a user, in the order of the file.
 	mentions []mention
 	// origins has the name of the merged file that defines each user, role and setting.
 	origins map[string]string
+}
+
+// listedRevocation is a revocation in a file. keys has the IDs of the cluster keys whose
+// certificates it is about. Without any, it is about every key.
+type listedRevocation struct {
+	auth.Revocation
+	keys []string
+}
+
+// NamesKeys reports whether a revocation of the file is only about certain cluster keys.
+func (f *File) NamesKeys() bool {
+	return slices.ContainsFunc(f.listed, func(r listedRevocation) bool { return len(r.keys) > 0 })
+}
+
+// SkipOtherKeys takes the revocations out of f.Revocations that are about none of a cluster's keys,
+// and returns their names.
+func (f *File) SkipOtherKeys(trusted []string) (skipped []string) {
+	f.Revocations = nil
+	isTrusted := func(id string) bool { return slices.Contains(trusted, id) }
+	for _, r := range f.listed {
+		if len(r.keys) == 0 || slices.ContainsFunc(r.keys, isTrusted) {
+			f.addRevocation(r.Revocation)
+		} else {
+			skipped = append(skipped, r.Name)
+		}
+	}
+	return skipped
 }
 
 // mention is a role in the list of a user.
@@ -208,12 +237,22 @@ func (p *parser) readFields(n *yaml.Node, known ...string) map[string]*yaml.Node
 }
 
 func (p *parser) readRevocation(name string, _, value *yaml.Node) {
+	var keys []string
+	if cmp.Or(value.Alias, value).Kind == yaml.MappingNode {
+		fields := p.readFields(value, "until", "cluster-keys")
+		for _, item := range p.readContent(fields["cluster-keys"], yaml.SequenceNode, "a list, such as [ABCD2345]") {
+			keys = append(keys, p.readName(item))
+		}
+		value = cmp.Or(fields["until"], value)
+	}
+
 	at, err := time.Parse(time.RFC3339Nano, p.readText(value))
 	r := auth.Revocation{Name: name, Time: at}
 	if _, isValid := auth.ParseRevocation(r.Role()); err != nil || !isValid {
 		p.fail(value, "expected the time of the revocation, such as 2027-01-05T19:33:37Z")
 	}
 	p.addRevocation(r)
+	p.listed = append(p.listed, listedRevocation{r, keys})
 }
 
 func (p *parser) readUser(n *yaml.Node) (u User) {
@@ -369,8 +408,13 @@ func (s Set) Encode() ([]byte, error) {
 	if len(s.Revocations) > 0 {
 		revocations := &yaml.Node{Kind: yaml.MappingNode}
 		for _, name := range sortedNames(s.Revocations) {
-			at := s.Revocations[name].Format(time.RFC3339Nano)
-			revocations.Content = append(revocations.Content, textNodes(name, at)...)
+			value := textNodes(s.Revocations[name].Format(time.RFC3339Nano))[0]
+			if len(s.ClusterKeys) > 0 {
+				keys := &yaml.Node{Kind: yaml.SequenceNode, Content: textNodes(s.ClusterKeys...)}
+				fields := []*yaml.Node{textNodes("until")[0], value, textNodes("cluster-keys")[0], keys}
+				value = &yaml.Node{Kind: yaml.MappingNode, Style: yaml.FlowStyle, Content: fields}
+			}
+			revocations.Content = append(revocations.Content, textNodes(name)[0], value)
 		}
 		add("revocations", revocations)
 	}

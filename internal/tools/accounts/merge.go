@@ -2,6 +2,7 @@ package accounts
 
 import (
 	"fmt"
+	"time"
 
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -49,6 +50,7 @@ func (f *File) Merge(name string, other *File) error {
 	for holder, at := range other.Revocations {
 		f.addRevocation(auth.Revocation{Name: holder, Time: at})
 	}
+	f.listed = append(f.listed, other.listed...)
 	for _, m := range other.mentions {
 		m.origin = name
 		f.mentions = append(f.mentions, m)
@@ -59,7 +61,7 @@ func (f *File) Merge(name string, other *File) error {
 // Check returns the error that a plan for a new cluster would have. It reads no passwords.
 func (f *File) Check() error {
 	_, err := NewPlan(&Cluster{}, f, Options{
-		HasCertificate: true, CertificateUser: auth.RootUser, CertificateIssued: certs.Irrevocable,
+		HasCertificate: true, CertificateUser: auth.RootUser, CertificateIssued: certs.Irrevocable, Now: time.Now(),
 	})
 	return err
 }

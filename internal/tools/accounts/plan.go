@@ -18,6 +18,9 @@ import (
 // ErrLocksOut refuses a plan after which root or the caller would be no administrator.
 var ErrLocksOut = errors.New("the changes would lock out an administrator")
 
+// ErrFutureRevocation refuses a revocation that would also cover the certificates of the future.
+var ErrFutureRevocation = errors.New("a revocation is dated in the future, so no new certificate would work")
+
 // Options has what a plan depends on, besides the file and the cluster.
 type Options struct {
 	// Prune removes what the file lacks. Without it, no user loses any access.
@@ -38,6 +41,9 @@ type Options struct {
 	CertificateUser string
 	// CertificateIssued is when a cluster key has issued it.
 	CertificateIssued certs.IssueTime
+
+	// Now is the present time by the fastest clock that is known.
+	Now time.Time
 
 	// Revoke returns a revocation of a name's certificates. It is nil if no member enforces one.
 	Revoke func(name string) auth.Revocation
@@ -70,8 +76,8 @@ type planner struct {
 	steps []Step
 }
 
-// NewPlan compares a cluster with a file. Errors: ErrLocksOut; a *FileError for a role that would
-// not exist.
+// NewPlan compares a cluster with a file. Errors: ErrLocksOut; ErrFutureRevocation; a *FileError
+// for a role that would not exist.
 func NewPlan(have *Cluster, file *File, o Options) (Plan, error) {
 	if err := file.checkRoles(have, o.Prune); err != nil {
 		return Plan{}, err
@@ -86,7 +92,9 @@ func NewPlan(have *Cluster, file *File, o Options) (Plan, error) {
 	}
 
 	p := &planner{Options: o, have: have, want: file.Set}
-	p.addRevocations()
+	if err := p.addRevocations(); err != nil {
+		return Plan{}, err
+	}
 	p.addRoles()
 	p.addUsers()
 	additions := len(p.steps)
@@ -136,15 +144,20 @@ func (p *planner) add(text string, requests ...request) {
 
 // addRevocations comes first, so that no revoked certificate works for a user that the plan adds.
 // A revocation that the file lacks stays.
-func (p *planner) addRevocations() {
+func (p *planner) addRevocations() error {
 	for _, name := range sortedNames(p.want.Revocations) {
 		r := auth.Revocation{Name: name, Time: p.want.Revocations[name]}
 		if last, found := p.have.Revocations[name]; found && !last.Before(r.Time) {
 			continue
 		}
+		if r.Time.After(p.Now.Add(certs.ClockTolerance)) {
+			return fmt.Errorf("%w; correct the time of %s, which is %s", ErrFutureRevocation, quote(name),
+				r.Time.Format(time.RFC3339))
+		}
 		text := "+ revocation of the certificates for " + quote(name) + " until " + r.Time.Format(time.RFC3339)
 		p.add(text, func(ctx context.Context, a clientv3.Auth) error { return errorOf(a.RoleAdd(ctx, r.Role())) })
 	}
+	return nil
 }
 
 // enableAuthentication comes last, because the caller may not have logged in. No plan turns
@@ -174,7 +187,7 @@ func (p *planner) enablesAuthentication() bool {
 // after the plan.
 func (p *planner) certifiesAdministrator() bool {
 	name := p.CertificateUser
-	if at, found := p.want.Revocations[name]; found && p.CertificateIssued.IsRevoked(at, time.Now()) {
+	if at, found := p.want.Revocations[name]; found && p.CertificateIssued.IsRevoked(at, p.Now) {
 		return false
 	}
 	return p.want.Users[name].isAdmin() || (!p.Prune && p.have.Users[name].isAdmin())

@@ -11,9 +11,11 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/config"
@@ -71,7 +73,7 @@ In this command, --key names a key in the cluster. Give the private key of a cli
 			if err := takeCertificateKey(cmd, p.Environ); err != nil {
 				return err
 			}
-			return newFailure(withAccounts(cmd, p, func(_ *remote.Access, client *accounts.Client) error {
+			return newFailure(withAccounts(cmd, p, func(a *remote.Access, client *accounts.Client) error {
 				cluster, err := client.Read(cmd.Context())
 				if err != nil {
 					return err
@@ -81,6 +83,13 @@ In this command, --key names a key in the cluster. Give the private key of a cli
 				}
 				if isFiltered {
 					cluster.Set = cluster.WithAccessTo(key)
+				}
+				if len(cluster.Revocations) > 0 {
+					members, err := findRevokers(cmd.Context(), a)
+					if err != nil {
+						return err
+					}
+					cluster.ClusterKeys, _ = members.findKeys(cmd.Context(), a) // members share their keys
 				}
 				text, err := cluster.Encode()
 				if err == nil {
@@ -385,7 +394,8 @@ func (c *applyCall) makePlan(ctx context.Context, a *remote.Access, have *accoun
 		o.Outdated = slices.Sorted(maps.Keys(existing))
 	}
 
-	needsMembers := c.file.Authentication == accounts.On && have.Authentication != accounts.On
+	needsMembers := len(c.file.Revocations) > 0 ||
+		(c.file.Authentication == accounts.On && have.Authentication != accounts.On)
 	for name := range have.Users {
 		_, stays := c.file.Users[name]
 		needsMembers = needsMembers || !stays
@@ -395,11 +405,32 @@ func (c *applyCall) makePlan(ctx context.Context, a *remote.Access, have *accoun
 			return accounts.Plan{}, err
 		}
 	}
-	o.CertificateUser = c.revokers.user
+	if c.file.NamesKeys() {
+		c.skipOtherKeys(ctx, a)
+	}
+	o.CertificateUser, o.Now = c.revokers.user, time.Now().Add(c.revokers.ahead)
 	if c.revokers.trustKey {
 		o.Revoke = c.revokers.newRevocation
 	}
 	return accounts.NewPlan(have, c.file, o)
+}
+
+// skipOtherKeys takes another cluster's revocations out of c.file. In doubt they stay, because a
+// missing one would leave leaked certificates working.
+func (c *applyCall) skipOtherKeys(ctx context.Context, a *remote.Access) {
+	trusted, isComplete := c.revokers.findKeys(ctx, a)
+	file := *c.file
+	for _, name := range file.SkipOtherKeys(trusted) {
+		note := "The revocation for %s is skipped, because it is about a cluster key that this cluster does not trust.\n"
+		if !isComplete {
+			note = "Warning: the revocation for %s may be another cluster's. It counts, because not all members " +
+				"show their cluster keys.\n"
+		}
+		fmt.Fprintf(c.Stderr, note, display.ShellLine(name))
+	}
+	if isComplete {
+		c.file = &file
+	}
 }
 
 // apply sends the steps of a plan that was made for the cluster.

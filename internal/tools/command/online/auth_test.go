@@ -19,6 +19,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
+	"github.com/dolmen-io/dolmen/internal/tools/accounts"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -144,6 +145,39 @@ func TestAuthApplyLeavesAnAdministrator(t *testing.T) {
 		apply(at, command.StatusOK, "root", on+root)
 		require.Contains(t, apply(at, command.StatusOK, "root", on+root), "nothing to change")
 	})
+}
+
+// TestExportedRevocationNamesItsKey: staging's file revokes nothing in production.
+func TestExportedRevocationNamesItsKey(t *testing.T) {
+	dir := t.TempDir()
+	write := func(name, text string) string { return servertest.WriteFile(t, dir, name, []byte(text)) }
+	newKey := func(name string) string {
+		content, err := certs.NewClusterKey(time.Now())
+		require.NoError(t, err)
+		return "--cluster-key=" + write(name, string(content))
+	}
+	stagingKey, productionKey := newKey("staging.key"), newKey("production.key")
+	staging, production := startWithTLS(t, stagingKey), startWithTLS(t, productionKey)
+	run(t, staging, command.StatusOK, "revoke", "app", stagingKey)
+	export, _ := run(t, staging, command.StatusOK, "auth", "export", stagingKey)
+	file := write("access.yaml", export)
+
+	out, errs := run(t, production, command.StatusOK, "auth", "apply", file, "--yes", productionKey)
+	require.Equal(t, "There is nothing to change.\n", out)
+	require.Contains(t, errs, "The revocation for app is skipped")
+
+	// A second cluster with staging's key gets it, and so does one that shows no keys.
+	out, errs = run(t, startWithTLS(t, stagingKey), command.StatusOK, "auth", "apply", file, "--yes", stagingKey)
+	require.Contains(t, out, "+ revocation")
+	require.NotContains(t, errs, "revocation")
+	open, _ := startMember(t)
+	out, errs = run(t, open.Endpoints()[0], command.StatusOK, "auth", "apply", file, "--yes")
+	require.Contains(t, out, "+ revocation")
+	require.Contains(t, errs, "may be another cluster's")
+
+	future := write("future.yaml", "revocations: {app: 2072-01-01T00:00:00Z}")
+	_, errs = run(t, production, command.StatusFailed, "auth", "apply", future, "--yes", productionKey)
+	require.Contains(t, errs, accounts.ErrFutureRevocation.Error())
 }
 
 // TestRevocationEndsOnlyByUnrevoke: neither a role's deletion nor a file lifts a revocation, and

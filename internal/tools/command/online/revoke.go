@@ -14,9 +14,11 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -165,6 +167,7 @@ func checkKept(ctx context.Context, client clientv3.Auth, r auth.Revocation, now
 // revokers sorts client URLs by whether their members refuse certificates that are revoked by name.
 type revokers struct {
 	enforcing, ignoring, silent []string
+	members                     []*pb.Member
 
 	// trustKey is true if a member accepts certificates from a cluster key. One that runs 1.4
 	// does not say so, but shows it by accepting the caller's.
@@ -203,6 +206,23 @@ func (r revokers) checkIssuer(ctx context.Context, a *remote.Access, cert *x509.
 	return verdict
 }
 
+// findKeys returns the IDs of the cluster keys that the members trust. isComplete is false if a
+// member has not shown its CAs.
+func (r revokers) findKeys(ctx context.Context, a *remote.Access) (ids []string, isComplete bool) {
+	isComplete = len(r.members) > 0
+	shown := map[string]bool{}
+	for _, url := range slices.Concat(r.enforcing, r.ignoring) {
+		asking, cancel := context.WithTimeout(ctx, revokerTimeout)
+		accepted := a.AskClientAuthorities(asking, url)
+		cancel()
+		ids, shown[url] = append(ids, certs.FindKeyIDs(accepted)...), len(accepted) > 0
+	}
+	for _, m := range r.members {
+		isComplete = isComplete && slices.ContainsFunc(m.ClientURLs, func(url string) bool { return shown[url] })
+	}
+	return slices.Compact(slices.Sorted(slices.Values(ids))), isComplete
+}
+
 // checkEnforced returns an error if a member ignores revocations.
 func (r revokers) checkEnforced() error {
 	if len(r.ignoring) > 0 {
@@ -230,7 +250,9 @@ func findRevokers(ctx context.Context, a *remote.Access) (revokers, error) {
 	for _, m := range list.Members {
 		urls = append(urls, m.ClientURLs...)
 	}
-	return askRevokers(ctx, a, urls), nil
+	found := askRevokers(ctx, a, urls)
+	found.members = list.Members
+	return found, nil
 }
 
 // revokerTimeout limits the wait for members that are down, or not reachable from this machine.
