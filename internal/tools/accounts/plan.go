@@ -309,7 +309,7 @@ func (p *planner) removeUser(name string) {
 	revoke := func(ctx context.Context, a clientv3.Auth) error {
 		return errorOf(a.RoleAdd(ctx, p.Revoke(name).Role()))
 	}
-	p.add("- user "+quote(name)+", and all certificates that were issued for "+quote(name), revoke, remove)
+	p.add("- user "+quote(name)+`, and its certificates from "dolmen certs client"`, revoke, remove)
 }
 
 func (p *planner) removeRoles() {

@@ -158,7 +158,8 @@ func TestExportedRevocationNamesItsKey(t *testing.T) {
 	}
 	stagingKey, productionKey := newKey("staging.key"), newKey("production.key")
 	staging, production := startWithTLS(t, stagingKey), startWithTLS(t, productionKey)
-	run(t, staging, command.StatusOK, "revoke", "app", stagingKey)
+	claim, _ := run(t, staging, command.StatusOK, "revoke", "app", stagingKey)
+	require.Contains(t, claim, "another program has signed keep working")
 	export, _ := run(t, staging, command.StatusOK, "auth", "export", stagingKey)
 	file := write("access.yaml", export)
 

@@ -126,8 +126,10 @@ func revoke(
 		return err
 	}
 
-	text := fmt.Sprintf("Revoked all certificates that were issued for %s until %s.\n", command.Quote(name),
-		r.Time.Format(time.RFC3339))
+	text := fmt.Sprintf("Revoked the certificates that \"dolmen certs client\" has issued for %s until %s.\n",
+		command.Quote(name), r.Time.Format(time.RFC3339))
+	text += "Certificates that another program has signed keep working, even if it has used the key's CA. " +
+		"To end those,\nreplace the cluster key, or list them in --client-crl-file if the members have --trusted-ca-file.\n"
 	if keepsOne {
 		text += "The certificate in --keep and all later ones keep working.\n"
 	}
