@@ -52,15 +52,22 @@ func AddContextFlag(flags *pflag.FlagSet) {
 	}
 }
 
+var errEmptyContext = errors.New(ContextVariable + " is empty, so the command might reach another cluster; " +
+	"give it a name, unset it, or add --endpoints")
+
 // UseContext replaces the endpoints and credentials in p.Environ by those of the context that
 // --context or DOLMEN_CONTEXT names. It does nothing for a command without that flag.
 func (p *Process) UseContext(flags *pflag.FlagSet) error {
 	f, name := flags.Lookup(ContextFlag), Getenv(p.Environ, ContextVariable)
 	switch {
-	case f == nil, !f.Changed && name == "":
+	case f == nil:
 		return nil
 	case f.Changed: // an empty value is an error, because it would select the exported cluster
 		name = f.Value.String()
+	case name == "" && slices.Contains(p.Environ, ContextVariable+"=") && !flags.Changed("endpoints"):
+		return errEmptyContext
+	case name == "":
+		return nil
 	}
 
 	variables, err := p.readContext(name)
@@ -138,7 +145,7 @@ func (p *Process) readContext(name string) (map[string]string, error) {
 	}
 	variables, err := launch.ParseVariables(text)
 	if err == nil {
-		err = checkContext(variables, info.Mode())
+		err = cmp.Or(checkRepeated(text), checkContext(variables, info.Mode()))
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
@@ -153,6 +160,17 @@ func (p *Process) readContext(name string) (map[string]string, error) {
 		}
 	}
 	return variables, nil
+}
+
+var endpointsLine = regexp.MustCompile(`(?m)^[ \t]*(?:export[ \t]+)?ETCDCTL_ENDPOINTS[ \t]*=(.*?)\s*$`)
+
+// checkRepeated refuses a context that names two lists of endpoints, of which the last would count.
+func checkRepeated(text string) error {
+	lines := endpointsLine.FindAllStringSubmatch(text, -1)
+	if slices.ContainsFunc(lines, func(line []string) bool { return line[1] != lines[0][1] }) {
+		return errors.New("ETCDCTL_ENDPOINTS is there twice; keep one line, with commas between its addresses")
+	}
+	return nil
 }
 
 // checkContext returns an error for the first mistake in a context whose file has a mode.

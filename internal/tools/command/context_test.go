@@ -24,6 +24,7 @@ func TestUseContext(t *testing.T) {
 		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 		AddContextFlag(flags)
 		flags.String("user", "", "")
+		flags.String("endpoints", "", "")
 		require.NoError(t, flags.Parse(args))
 		p := &Process{Environ: []string{"HOME=" + home, "ETCDCTL_WRITE_OUT=json", "DOLMEN_CONTEXT=" + variable,
 			"ETCDCTL_ENDPOINTS=other", "ETCDCTL_USER=root:x", "ETCD_CLUSTER_KEY=k", "ETCDCTL_DISCOVERY_SRV=d"}}
@@ -60,13 +61,26 @@ func TestUseContext(t *testing.T) {
 		write("writable", 0o606, endpoints)
 		write("typo", 0o600, endpoints+"ETCDCTL_CACRET=x")
 		write("empty", 0o600, "")
+		write("two", 0o600, endpoints+"export ETCDCTL_ENDPOINTS=b:1")
 
 		for name, want := range map[string]string{
 			"open": "can read", "writable": "can change", "typo": "CACRET is unknown", "empty": "ENDPOINTS is missing",
 			"prdo": "your contexts: empty, open, ", "": "give a name", "../contexts/typo": "give a name",
+			"two": "is there twice",
 		} {
 			_, err := use("", "--context="+name)
 			require.ErrorContains(t, err, want, name)
+		}
+	})
+
+	t.Run("an empty variable needs a flag that names the cluster", func(t *testing.T) {
+		_, err := use("")
+		require.ErrorIs(t, err, errEmptyContext)
+
+		write("same", 0o600, endpoints+"#ETCDCTL_ENDPOINTS=b:1\n"+endpoints)
+		for _, flag := range []string{"--endpoints=a:1", "--context=same"} {
+			_, err = use("", flag)
+			require.NoError(t, err, flag)
 		}
 	})
 }
