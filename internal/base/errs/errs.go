@@ -10,3 +10,21 @@ import (
 func IsAny(err error, targets ...error) bool {
 	return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
 }
+
+// Reword returns an error that wraps err, and has its text after edit. It returns err itself if
+// that is nil, or if the text stays the same.
+func Reword(err error, edit func(string) string) error {
+	if err == nil || edit(err.Error()) == err.Error() {
+		return err
+	}
+	return reworded{err, edit(err.Error())}
+}
+
+type reworded struct {
+	error
+	text string
+}
+
+func (e reworded) Error() string { return e.text }
+
+func (e reworded) Unwrap() error { return e.error }

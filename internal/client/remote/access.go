@@ -17,6 +17,7 @@ import (
 	"fmt"
 	"math"
 	"net/http"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -45,6 +46,9 @@ type Access struct {
 	DialTimeout, Timeout time.Duration
 	// Context is the name of the context that has supplied the endpoints, if any.
 	Context string
+	// AdviceFlags lead another command to the same cluster, see Aim. They are quoted for a shell,
+	// and are empty if the operator has named no cluster.
+	AdviceFlags string
 	// FlagPrefix is the beginning of the flags' names, for errors: "from-" if they are
 	// --from-cacert and so on.
 	FlagPrefix string
@@ -120,6 +124,23 @@ func (a *Access) HasFiles() bool { return a.CACert != "" || a.Cert != "" || a.Ke
 // access, quoted for a shell.
 func (a *Access) CommandLine(words, flags string) string {
 	return "dolmen " + words + " --endpoints=" + display.ShellLine(strings.Join(a.Endpoints, ",")) + flags
+}
+
+// advisedCommand matches a command for a cluster between backquotes, and a word after it which says
+// that another cluster is meant.
+var advisedCommand = regexp.MustCompile(
+	"`dolmen (?:status|cluster|ctl|undo|history|certs unrevoke)\\b[^`\n]*`( at | there)?")
+
+// Aim adds AdviceFlags to the commands between backquotes in a text. Members, and packages that do
+// not know how the operator reaches the cluster, advise such commands.
+func (a *Access) Aim(text string) string {
+	return advisedCommand.ReplaceAllStringFunc(text, func(command string) string {
+		line, isForThis := strings.CutSuffix(command, "`")
+		if !isForThis || strings.Contains(line, " --endpoints") || strings.HasSuffix(line, a.AdviceFlags) {
+			return command
+		}
+		return line + a.AdviceFlags + "`"
+	})
 }
 
 // NameCluster returns the words by which a question before a change names the cluster.

@@ -44,3 +44,16 @@ func TestGRPCEndpoints(t *testing.T) {
 		require.Equal(t, tc.want, a.GRPCEndpoints(), name)
 	}
 }
+
+func TestAim(t *testing.T) {
+	a := &Access{AdviceFlags: " --context=prod"}
+	require.Equal(t, "run `dolmen cluster follow a:1 --context=prod`, and `dolmen status --context=prod`.",
+		a.Aim("run `dolmen cluster follow a:1`, and `dolmen status`."))
+
+	for _, text := range []string{
+		"run `dolmen cluster forget 1` at the source", "`dolmen cluster take-over` there finishes it",
+		"see `dolmen status --endpoints=a:1`", "`dolmen certs create` writes it",
+	} {
+		require.Equal(t, text, a.Aim(text))
+	}
+}

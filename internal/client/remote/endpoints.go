@@ -15,6 +15,8 @@ import (
 	"google.golang.org/grpc/connectivity"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/base/errs"
 )
 
 // UnreachableError says that no member answers at any endpoint.
@@ -27,16 +29,17 @@ func (e *UnreachableError) Error() string {
 }
 
 // ExplainFailure replaces the error of a request that got no response, if no member answers at any
-// endpoint. All commands then report the same causes as "status". Other errors stay unchanged.
+// endpoint. All commands then report the same causes as "status". Other errors only get their
+// advice aimed, see Aim.
 func (a *Access) ExplainFailure(ctx context.Context, err error) error {
 	// Unlike rpcerr.IsUnavailable, this leaves out the errors that etcd's client has recognized,
 	// such as "no leader": a member has sent them.
 	var unsent *neturl.Error
 	if code := status.Code(err); code != codes.Unavailable && code != codes.DeadlineExceeded &&
 		!errors.Is(err, context.DeadlineExceeded) && !errors.As(err, &unsent) {
-		return err
+		return errs.Reword(err, a.Aim)
 	}
-	return cmp.Or(a.CheckReachable(ctx), err)
+	return cmp.Or(a.CheckReachable(ctx), errs.Reword(err, a.Aim))
 }
 
 // CheckReachable returns an error if no member answers at any endpoint.

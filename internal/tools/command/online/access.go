@@ -15,6 +15,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -107,6 +108,13 @@ func readAccess(flags *pflag.FlagSet, environ []string) (*remote.Access, error) 
 	if !flags.Changed("endpoints") {
 		a.Context = command.Getenv(environ, command.ContextVariable)
 	}
+	if flags.Changed("endpoints") || command.Getenv(environ, "ETCDCTL_ENDPOINTS") != "" {
+		a.AdviceFlags = endpointsFlag(a.Endpoints)
+	}
+	a.AdviceFlags += repeatTLSFlags(flags)
+	if name, _, _ := strings.Cut(a.User, ":"); flags.Changed("user") {
+		a.AdviceFlags += diagnosis.UserFlag(name)
+	}
 	return a, readClusterKey(a, flags, environ)
 }
 
@@ -147,6 +155,11 @@ func completeUserFlag(flags *pflag.FlagSet, environ []string) {
 	if name, _, _ := strings.Cut(variable, ":"); name == user.Value.String() {
 		_ = user.Value.Set(variable) // the flag takes any text
 	}
+}
+
+// endpointsFlag returns --endpoints after a space, quoted for a shell.
+func endpointsFlag(endpoints []string) string {
+	return " --endpoints=" + command.Quote(strings.Join(endpoints, ","))
 }
 
 // repeatTLSFlags returns the flags for certificates and the context that were given, quoted for a

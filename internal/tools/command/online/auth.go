@@ -125,7 +125,7 @@ func describeAuthentication(cluster, file accounts.Switch) (note string, isDrift
 	switch {
 	case cluster == accounts.On && file == accounts.Off:
 		return `Authentication is on, but the file says "authentication: off". This command never turns it off. ` +
-			"Correct the file, or run: dolmen ctl auth disable", true
+			"Correct the file, or run `dolmen ctl auth disable`.", true
 	case cluster == accounts.On || file == accounts.On:
 		return "", false
 	case file == accounts.Off:
@@ -327,7 +327,7 @@ func (c *applyCall) run(cmd *cobra.Command, access *remote.Access) (isDrift bool
 
 	note, isDrift := describeAuthentication(cluster.Authentication, c.file.Authentication)
 	if note != "" {
-		fmt.Fprintln(c.Stderr, note)
+		fmt.Fprintln(c.Stderr, access.Aim(note))
 	}
 	return isDrift || (c.dryRun && len(plan.Steps) > 0), c.format.Print(c.Stdout, record, text)
 }

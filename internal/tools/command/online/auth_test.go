@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"testing"
 	"time"
 
@@ -355,4 +356,30 @@ func TestAuthApplySeveralFiles(t *testing.T) {
 		out, _ = run(t, m.Endpoints()[0], command.StatusOK, "auth", "apply", common, shop, "--prune")
 		require.Equal(t, "There is nothing to change.\n", out)
 	})
+}
+
+// TestAdviceNamesTheCluster: a printed command reaches the cluster of the context, and not the
+// exported one.
+func TestAdviceNamesTheCluster(t *testing.T) {
+	m, _ := startMember(t, "--bcrypt-cost=4")
+	at, dir := m.Endpoints()[0], t.TempDir()
+	require.NoError(t, os.MkdirAll(dir+"/dolmen/contexts", 0o700))
+	servertest.WriteFile(t, dir+"/dolmen/contexts", "prod.env", []byte("ETCDCTL_ENDPOINTS="+at))
+	environ := []string{"XDG_CONFIG_HOME=" + dir, "ETCDCTL_ENDPOINTS=other:1", "PW=secret"}
+	apply := func(word string, flags ...string) string {
+		file := servertest.WriteFile(t, dir, "access.yaml",
+			[]byte("authentication: "+word+"\nusers: {root: {roles: [root], password-env: PW}}"))
+		_, output := runAnswering(t, AuthCommand, environ, nil,
+			append([]string{"auth", "apply", file, "--yes", "--context=prod"}, flags...)...)
+		return output
+	}
+
+	apply("on")
+	require.Contains(t, apply("off", "--user=root:secret"),
+		"`dolmen ctl auth disable --endpoints="+at+" --context=prod --user=root`")
+
+	// A member's advice gets the flags too.
+	_, output := runAnswering(t, ClusterCommand, environ, nil,
+		"cluster", "follow", "--context=prod", "--user=root:secret")
+	require.Contains(t, output, "`dolmen cluster follow a1,a2,a3 --endpoints="+at+" --context=prod --user=root`")
 }

@@ -214,7 +214,7 @@ The command refuses in these cases:
 			list := append([]string{}, removed...) // in JSON, an empty list instead of null
 			err = errors.Join(err, form.Print(p.Stdout, map[string][]string{"removed": list}, text))
 			if hasAlarm {
-				fmt.Fprintln(p.Stderr, "An alarm still refuses writes. `dolmen status` says how to end it.")
+				fmt.Fprintln(p.Stderr, a.Aim("An alarm still refuses writes. `dolmen status` says how to end it."))
 			}
 			return err
 		},

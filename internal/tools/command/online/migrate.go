@@ -17,6 +17,7 @@ import (
 	"sigs.k8s.io/yaml"
 
 	"github.com/dolmen-io/dolmen/internal/base/display"
+	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
@@ -209,7 +210,8 @@ func (f *migrateFlags) withCluster(ctx context.Context, p *rolling.Plan, fn func
 	if err != nil {
 		return err
 	}
-	return fn(&migration{p, client, cluster})
+	planned := remote.Access{AdviceFlags: endpointsFlag(p.Endpoints) + repeatTLSFlags(f.cmd.Flags())}
+	return errs.Reword(fn(&migration{p, client, cluster}), planned.Aim)
 }
 
 // completeAccess sets the certificate files and the user in p to those that the migration will use,

@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/pflag"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/config"
@@ -151,8 +152,11 @@ and the exit status is 1.`,
 			if o.CutOver {
 				interrupted = "The cut-over was interrupted. Keep the clients on the old cluster, and run it again."
 			}
+			aim := strings.NewReplacer(
+				"` at the old cluster", endpointsFlag(o.From.Endpoints)+from.repeatFlags()+"`",
+				"` at the new cluster", endpointsFlag(o.To.Endpoints)+to.repeatFlags()+"`")
 			return p.RunOrExplain(cmd.Context(), interrupted, func(ctx context.Context) error {
-				return runMirror(ctx, p, o, form, from.repeatFlags())
+				return errs.Reword(runMirror(ctx, p, o, form, from.repeatFlags()), aim.Replace)
 			})
 		},
 	}

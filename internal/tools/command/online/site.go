@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/config"
@@ -123,7 +124,7 @@ func (c *siteCall) run(
 		if err != nil {
 			return err
 		}
-		return send(ctx, client, members)
+		return errs.Reword(send(ctx, client, members), c.access.Aim)
 	})
 }
 
@@ -281,5 +282,5 @@ func (c *siteCall) call(ctx context.Context, conn grpc.ClientConnInterface) (*pr
 }
 
 func (c *siteCall) print(a *protocol.SiteAnswer) error {
-	return c.form.Print(c.Stdout, a, strings.Join(a.Lines, "\n")+"\n")
+	return c.form.Print(c.Stdout, a, c.access.Aim(strings.Join(a.Lines, "\n"))+"\n")
 }

@@ -291,7 +291,7 @@ func (f *undoFlags) adviseOnNoRoom(err error, cmd *cobra.Command, c *pastClient,
 	isPrefixFull := errors.As(err, new(*revert.NoRoomError)) // its text already warns against a compaction
 	isQuotaFull := errors.Is(err, rpctypes.ErrNoSpace) && !isFromArchive
 	if u.By != nil && (isQuotaFull || refusal.ReasonOf(err) == refusal.PrefixBytes && !isFromArchive) {
-		return saveValuesOf(u, err)
+		return saveValuesOf(u, err, c.conn.Access)
 	}
 	if !isPrefixFull && !isQuotaFull {
 		return err

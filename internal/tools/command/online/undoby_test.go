@@ -258,7 +258,8 @@ func TestUndoByWithoutRoom(t *testing.T) {
 	_, advice, _ := strings.Cut(errs, "dolmen import ")
 	_, err := users["root"].Compact(t.Context(), last, clientv3.WithCompactPhysical())
 	require.NoError(t, err)
-	run(t, endpoint, command.StatusOK, append([]string{"import", "--yes", asRoot}, strings.Fields(advice)...)...)
+	require.Contains(t, advice, " --endpoints="+endpoint)
+	run(t, endpoint, command.StatusOK, strings.Fields("import "+advice+" --yes "+asRoot)...)
 	require.Equal(t, map[string]string{"/app/price": good}, readValues(t, users["root"], "/app/"))
 }
 

@@ -148,7 +148,7 @@ func (m *mirror) compareUsers(ctx context.Context) error {
 	if m.CutOver && inOld[authentication] == "on" && inNew[authentication] == "off" {
 		return errors.New(
 			"authentication is on in the old cluster and off in the new one, where every client would have all permissions: restore it from a snapshot of the old one, " +
-				"which has the users, or create them there and run `dolmen ctl auth enable`")
+				"which has the users, or create them there and run `dolmen ctl auth enable` at the new cluster")
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(inOld)) {

@@ -184,7 +184,7 @@ func (f *fence) check(ctx context.Context) error {
 // operator whether the old cluster accepts writes again.
 func (f *fence) lift(ctx context.Context) error {
 	if err := f.set(ctx, pb.AlarmRequest_DEACTIVATE); err != nil {
-		return fmt.Errorf("the old cluster is still fenced; open it with `dolmen ctl alarm disarm` there: %w", err)
+		return fmt.Errorf("the old cluster is still fenced; open it with `dolmen ctl alarm disarm` at the old cluster: %w", err)
 	}
 	f.isOwn = false
 	return errors.New("the cut-over did not happen: the old cluster takes writes again, so keep the clients there")

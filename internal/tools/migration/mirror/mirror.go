@@ -253,7 +253,7 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 	}
 	if len(alarms.Alarms) > 0 {
 		return fmt.Errorf(
-			"the new cluster has the alarm %v, perhaps from the snapshot: fix its cause, then run `dolmen ctl alarm disarm` there",
+			"the new cluster has the alarm %v, perhaps from the snapshot: fix its cause, then run `dolmen ctl alarm disarm` at the new cluster",
 			alarms.Alarms[0].GetAlarm())
 	}
 
@@ -514,7 +514,7 @@ var (
 // follow any more.
 var errFenced = rpcerr.Final(
 	errors.New("the old cluster is fenced, as after a cut-over: its clients have switched to the new one; " +
-		"if they have not, as after a cut-over that was killed, open it with `dolmen ctl alarm disarm` there and start the mirror again"),
+		"if they have not, as after a cut-over that was killed, open it with `dolmen ctl alarm disarm` at the old cluster and start the mirror again"),
 )
 
 // restartAdvice tells the operator what to do when the new cluster cannot follow any more. A mirror

@@ -182,7 +182,7 @@ func (m *mirror) explainRefusal(r feed.Revision, err error) error {
 	switch known := rpctypes.Error(err); {
 	case errors.Is(known, rpctypes.ErrNoSpace):
 		return fmt.Errorf(
-			"the new cluster has no space (%w): raise --quota-backend-bytes of its members, run `dolmen ctl alarm disarm` there, and start the mirror again", err)
+			"the new cluster has no space (%w): raise --quota-backend-bytes of its members, run `dolmen ctl alarm disarm` at the new cluster, and start the mirror again", err)
 	case errors.Is(known, rpctypes.ErrTooManyOps):
 		return fmt.Errorf(
 			"revision %d has %d changes (%w): restart the new cluster's members with --max-txn-ops=128 or more, and start the mirror again", r.Number, len(r.Events), err)
