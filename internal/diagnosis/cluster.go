@@ -107,15 +107,17 @@ func (c *Cluster) lacksWriters() bool {
 func (c *Cluster) Contact() *Member { return ChooseContact(c.own()) }
 
 // ChooseContact returns the member that is best for requests, nil if none answers. It prefers
-// members that serve, then those with TLS, then those with sound data, and then the leader. Read
-// replicas come last among equals.
+// members that serve, then those with data, then those with TLS, then those with sound data, and
+// then the leader. Read replicas come last among equals.
 func ChooseContact(members []*Member) *Member {
 	answering := slices.DeleteFunc(slices.Clone(members), func(m *Member) bool { return m.Metrics == nil })
 	if len(answering) == 0 {
 		return nil
 	}
+	// On a busy machine no read may succeed. A member that has lost its data must not win then.
+	hasApplied := func(m *Member) bool { return m.Metrics.Value("etcd_server_proposals_applied_total") > 0 }
 	return slices.MaxFunc(answering, func(a, b *Member) int {
-		return cmp.Or(compareBool(a.Serves, b.Serves),
+		return cmp.Or(compareBool(a.Serves, b.Serves), compareBool(hasApplied(a), hasApplied(b)),
 			cmp.Compare(protocol.EncryptionOf(a.Address), protocol.EncryptionOf(b.Address)),
 			compareSoundness(a, b), compareBool(a.Role == LeaderRole, b.Role == LeaderRole),
 			compareBool(!a.IsReplica(), !b.IsReplica()))

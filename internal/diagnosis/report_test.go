@@ -70,3 +70,14 @@ func TestAdviceWithoutMajority(t *testing.T) {
 		require.Empty(t, found[1].Command, "a removal would time out")
 	})
 }
+
+// TestContactHasData: if no read has succeeded, a member that has lost its data is the last choice.
+func TestContactHasData(t *testing.T) {
+	withApplied := func(index float64) *Member {
+		m := &Member{}
+		m.Metrics = NewMetrics(map[string]float64{"etcd_server_proposals_applied_total": index})
+		return m
+	}
+	wiped, sound := withApplied(0), withApplied(50)
+	require.Same(t, sound, ChooseContact([]*Member{wiped, sound}))
+}

@@ -2,6 +2,7 @@ package start
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"path/filepath"
 	"slices"
@@ -79,18 +80,18 @@ func absolute(path string) string {
 	return path
 }
 
-// contact returns the member that has answered. If the cluster knows that member by another URL, or
-// if it is a learner, contact returns a voter other than absent instead. A learner accepts no
-// commands.
-func (c runningCluster) contact(absent uint64) Contact {
-	m, found := memberAt(c.members, c.url)
-	if !found || m.IsLearner {
-		isUsable := func(m membership.Member) bool { return m.ID != absent && !m.IsLearner && m.HasRun() }
-		if i := slices.IndexFunc(c.members, isUsable); i >= 0 {
-			m = c.members[i]
-		}
-	}
-	return Contact{Member: m, HasUsers: c.hasUsers}
+// findContact returns a voter other than absent, and prefers the one that has answered. It asks the
+// voters, because the list does not show that one is down or has lost its data too. If none answers
+// at its stored URL, the result is the first one.
+func (s Starter) findContact(ctx context.Context, c runningCluster, absent uint64) Contact {
+	answered, _ := memberAt(c.members, c.url)
+	isUnusable := func(m membership.Member) bool { return m.ID == absent || m.IsLearner || !m.HasRun() }
+	voters := slices.DeleteFunc(slices.Concat([]membership.Member{answered}, c.members), isUnusable)
+	i := slices.IndexFunc(voters, func(m membership.Member) bool {
+		other, err := s.askMember(ctx, m)
+		return err == nil && other.id == c.id && other.listComplete
+	})
+	return Contact{Member: append(voters, answered)[max(i, 0)], HasUsers: c.hasUsers}
 }
 
 // AddWayBack adds the command that returns the data directory to etcd to the error of a member, if

@@ -1,11 +1,17 @@
 package start
 
 import (
+	"encoding/json"
+	"net/http"
+	"net/http/httptest"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
@@ -43,5 +49,30 @@ func TestContactCommandWithTwoAuthorities(t *testing.T) {
 		cfg := &config.Config{PeerTLS: config.TLS{TrustedCAFile: peerCA}}
 		cfg.ClientTLS.CertFile, cfg.ClientTLS.KeyFile = issuer.Issue("a", nil).WriteFiles(dir, "a")
 		require.Equal(t, "`dolmen status --endpoints=https://b:1"+flags+"`", contact.Command(cfg, "status"))
+	}
+}
+
+// TestContactAnswers: advice for a lost member does not name another one that has lost its data.
+func TestContactAnswers(t *testing.T) {
+	var members []membership.Member
+	add := func(status int) {
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set(peers.ClusterHeader, "7")
+			w.WriteHeader(status)
+			_ = json.NewEncoder(w).Encode(members) // the test fails without the answer
+		}))
+		t.Cleanup(server.Close)
+		urls := []string{server.URL}
+		members = append(members, membership.Member{ID: uint64(len(members) + 1), PeerURLs: urls, ClientURLs: urls})
+	}
+	add(http.StatusServiceUnavailable)
+	add(http.StatusServiceUnavailable)
+	add(http.StatusOK)
+	s := Starter{Client: peers.NewClient(zap.NewNop(), time.Minute, nil)}
+	defer s.Client.CloseIdleConnections()
+
+	for _, answered := range []string{"http://another-name:2380", members[1].PeerURLs[0]} {
+		running := runningCluster{url: answered, id: 7, members: members}
+		require.Equal(t, members[2], s.findContact(t.Context(), running, 1).Member)
 	}
 }
