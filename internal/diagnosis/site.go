@@ -72,6 +72,8 @@ func DescribeSites(p *protocol.SitePage) (lines []string) {
 		say("This site is the standby of %s: %s; %s.", nameSite(other), describeProgress(p.Standby), describeContact(other))
 	case p.Role == site.Fenced:
 		say("This site is fenced: %s has taken over.", nameSite(other))
+	case p.IsClosed:
+		say("This site is in a drill, and serves no keys, because %s has turned authentication on.", nameSite(other))
 	case p.Role == site.Drill:
 		say("This site is in a drill, and does not follow %s.", nameSite(other))
 	default:

@@ -63,7 +63,7 @@ func (r *Reader) AwaitState(ctx context.Context, isReached func() bool) error {
 // CheckWritable returns a site.RoleError at a standby or a fenced site. It first catches up,
 // because the client may know of a take-over that this member has not applied.
 func (r *Reader) CheckWritable(ctx context.Context) error {
-	if r.cfg.State.Site().IsWritable() {
+	if r.cfg.State.Site().ServesAll() {
 		return nil
 	}
 	if !request.MayBlock(ctx) {

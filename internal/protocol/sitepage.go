@@ -36,6 +36,8 @@ type SitePage struct {
 	Missed *MissedDeletions `json:"missed_deletions,omitempty"`
 	// EtcdPassedFork is true if etcd has changed keys after a planned switch.
 	EtcdPassedFork bool `json:"etcd_passed_fork,omitempty"`
+	// IsClosed is true for a drill that serves no keys, see site.Following.
+	IsClosed bool `json:"closed,omitempty"`
 	// Opening is empty unless this member is more open than its source, and then says how.
 	Opening string `json:"opening,omitempty"`
 	// Standbys have reported to this member. Another member may have a newer report.
@@ -188,7 +190,9 @@ const TooOpen = "this standby would be more open than its source"
 const AwaitsConfirmation = "the leader is more open than its source, and waits for an answer on its terminal"
 
 // IsReadOnly reports whether the site refuses writes. p may be nil.
-func (p *SitePage) IsReadOnly() bool { return p != nil && !(&site.Record{Role: p.Role}).IsWritable() }
+func (p *SitePage) IsReadOnly() bool {
+	return p != nil && (p.IsClosed || !(&site.Record{Role: p.Role}).IsWritable())
+}
 
 // AwaitsFirstCopy reports whether the site is a new standby, which serves no clients. p may be nil.
 func (p *SitePage) AwaitsFirstCopy() bool { return p != nil && p.Standby != nil && p.Standby.IsEmpty }

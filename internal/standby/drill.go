@@ -68,7 +68,7 @@ func (s *Site) beginDrill(ctx context.Context, r *site.Record, o protocol.SiteOr
 	// A revision may still arrive, so Fork is a lower bound.
 	fork := s.revision()
 	first := max(chooseJump(r, fork), fork+leastDrillJump)
-	step := beginDrill(fork, first, s.State.Users().Revision(), saved)
+	step := beginDrill(fork, first, s.State.Users(), saved)
 	if err := s.update(ctx, tenure{number: r.Tenure}, anyRevision, step); err != nil {
 		if errors.Is(err, site.ErrOutdated) {
 			s.removeSaved(saved)

@@ -189,3 +189,45 @@ func TestDiscardedDrillKeepsRevocations(t *testing.T) {
 	b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{DiscardsDrill: true}, "are back: deleted")
 	must(b.RoleGet(b.ctx(), role))
 }
+
+// TestDrillClosesWithSource: a drill without authentication stops serving protected keys.
+func TestDrillClosesWithSource(t *testing.T) {
+	slowtest.Skip(t)
+	const refusal = "turned authentication on"
+	for name, login := range map[string]string{"with a login": "root:pw", "without": ""} {
+		for _, isEtcd := range []bool{false, true} {
+			t.Run(fmt.Sprint(name, ", etcd=", isEtcd), func(t *testing.T) {
+				t.Parallel()
+				a := startCluster(t, 1)
+				a.put("k", "secret")
+				b := startCluster(t, 1, newLine(a, isEtcd).asSource(), "--standby-user="+login)
+				b.obeys(protocol.SiteTakeOver, protocol.SiteOrder{IsDrill: true}, "in a drill")
+				open := b.Watch(b.ctx(), "k", clientv3.WithCreatedNotify())
+				<-open
+
+				a.enableUsers()
+				require.ErrorContains(t, new(<-open).Err(), refusal)
+				for _, op := range []clientv3.Op{
+					clientv3.OpGet("k"), clientv3.OpGet("k", clientv3.WithSerializable()),
+					clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpGet("k")}, nil),
+					clientv3.OpPut("k", "", clientv3.WithPrevKV()), clientv3.OpDelete("k", clientv3.WithPrevKV()),
+				} {
+					_, err := b.Do(b.ctx(), op)
+					require.ErrorContains(t, err, refusal)
+				}
+				_, err := b.SnapshotWithVersion(b.ctx())
+				require.ErrorContains(t, err, refusal)
+
+				if name == "without" { // no copy can end the drill, but the source can open it again
+					must(a.AuthDisable(a.ctx()))
+				} else {
+					b.obeys(protocol.SiteFollow, protocol.SiteOrder{}, "")
+				}
+				b.eventually(func(c *assert.CollectT) {
+					_, err := b.Get(b.ctx(), "k")
+					assert.NoError(c, err)
+				})
+			})
+		}
+	}
+}

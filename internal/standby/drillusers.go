@@ -2,6 +2,7 @@ package standby
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/base64"
 	"errors"
@@ -14,6 +15,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -63,7 +65,9 @@ func (l *leader) followUsers(ctx context.Context) {
 		var err error
 		source, p, err = l.keepAsking(ctx, source, l.State.Site().Other.Endpoints, l.askUsersVersion)
 		if err == nil {
-			err = follower.catchUp(ctx, source, p)
+			err = cmp.Or(l.closeDrill(ctx, p.Auth.Enabled), follower.catchUp(ctx, source, p))
+		} else if remote.NeedsOtherLogin(err) { // only a source with authentication asks for one
+			err = errors.Join(err, l.closeDrill(ctx, true))
 		}
 
 		pause := upkeepInterval
@@ -76,6 +80,18 @@ func (l *leader) followUsers(ctx context.Context) {
 		}
 		deadline.Sleep(ctx, pause)
 	}
+}
+
+// closeDrill makes a drill refuse requests for keys while its source has authentication that the
+// drill has never had. The drill cannot follow, because it gets no new users. Nor does it help if a
+// client turns authentication on afterwards, because any client can.
+func (l *leader) closeDrill(ctx context.Context, sourceHasUsers bool) error {
+	f := l.State.Site().Following
+	isClosed := sourceHasUsers && !f.BeganWithUsers && (f.IsClosed || !l.State.Users().Enabled())
+	if isClosed == f.IsClosed {
+		return nil
+	}
+	return l.change(ctx, func(r *site.Record) { r.Following.IsClosed = isClosed })
 }
 
 // askUsersVersion returns a position of the source with its field Auth.

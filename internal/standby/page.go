@@ -45,6 +45,7 @@ func (s *Site) Page() *protocol.SitePage {
 		Standbys: s.standbys.list(now), Missed: s.describeDeletions(r),
 		EtcdPassedFork: r.Role == site.Primary && r.Deleted.Through > r.Fork,
 		Opening:        s.opening(r),
+		IsClosed:       r.Following.IsClosed,
 	}
 	if r.Role == site.Drill && r.BeforeDrill != nil && r.BeforeDrill.Stopped == "" {
 		page.Fork = r.DrillStart() // it has the same keys, and is not compacted

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -287,8 +288,8 @@ func resume(id string, epoch uint64) transition {
 }
 
 // beginDrill makes a standby writable. fork is one of its revisions, and first is that to which
-// they jump. users is its auth revision. saved is nil if it could not save its data.
-func beginDrill(fork, first int64, users uint64, saved *site.SavedData) transition {
+// they jump. users are those of its copy. saved is nil if it could not save its data.
+func beginDrill(fork, first int64, users *auth.View, saved *site.SavedData) transition {
 	return transition{
 		from:     []phase{following, claiming, yielded, diverged},
 		requires: func(r *site.Record) bool { return !r.Following.NeedsCopy },
@@ -297,7 +298,8 @@ func beginDrill(fork, first int64, users uint64, saved *site.SavedData) transiti
 				r.Fork = fork
 			}
 			setRole(r, site.Drill, now)
-			r.BeforeDrill, r.JumpedTo, r.Following.SourceUsers = saved, first, users
+			r.BeforeDrill, r.JumpedTo = saved, first
+			r.Following.SourceUsers, r.Following.BeganWithUsers = users.Revision(), users.Enabled()
 		},
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -82,7 +83,7 @@ func TestTransitions(t *testing.T) {
 		"resume another epoch": {resume("A", 2), ""},
 		"resume for another":   {resume("C", 1), ""},
 
-		"beginDrill":   {beginDrill(5, 1000, 1, nil), "following claiming yielded diverged>drill"},
+		"beginDrill":   {beginDrill(5, 1000, &auth.View{}, nil), "following claiming yielded diverged>drill"},
 		"beginRewind":  {beginRewind(), "drill copying diverged>diverged"},
 		"finishRewind": {finishRewind(5), "diverged>following"},
 		"forcePromote": {forcePromote(5, 1000), withData + ">primary"},

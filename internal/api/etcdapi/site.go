@@ -55,7 +55,7 @@ func (s *Services) RegisterSite(r grpc.ServiceRegistrar) {
 // writes that the source has acknowledged.
 func (s *Services) readKeys(ctx context.Context, linearizable bool) (*state.View, error) {
 	v, err := s.readView(ctx, linearizable)
-	if err != nil || v.Site.IsWritable() {
+	if err != nil || v.Site.ServesAll() {
 		return v, err
 	}
 
@@ -81,6 +81,8 @@ func (s *Services) readKeys(ctx context.Context, linearizable bool) (*state.View
 // of its source.
 func (s *Services) checkStandbyReader(ctx context.Context, v *state.View) error {
 	switch following := &v.Site.Following; {
+	case following.IsClosed:
+		return v.Site.CheckWritable()
 	case following.NeedsCopy:
 		return status.Errorf(codes.Unavailable, "dolmen: this standby is fetching a copy of %v", v.Site.Other)
 	case !following.IsRootOnly:

@@ -161,6 +161,11 @@ type Following struct {
 	// SourceUsers is set only in a drill. It is the last auth revision of the source whose changes
 	// the drill has taken over, or 0.
 	SourceUsers uint64 `json:"source_users,omitempty"`
+
+	// BeganWithUsers is true in a drill that began with authentication. IsClosed is true while the
+	// source of another drill has authentication, which that drill cannot take over.
+	BeganWithUsers bool `json:"began_with_users,omitempty"`
+	IsClosed       bool `json:"closed,omitempty"`
 }
 
 // Mark is a position that the source has had. A later position must continue it.
@@ -177,6 +182,9 @@ func (r *Record) Exists() bool { return r.Role != "" }
 
 // IsWritable reports whether the site accepts the writes of clients, and ends leases.
 func (r *Record) IsWritable() bool { return r.Role != Standby && r.Role != Fenced }
+
+// ServesAll reports whether the site's role refuses no request for keys.
+func (r *Record) ServesAll() bool { return r.IsWritable() && !r.Following.IsClosed }
 
 // Follows reports whether the site has a copy of its source, and applies the source's changes.
 func (r *Record) Follows() bool {
@@ -207,6 +215,10 @@ func (r *Record) CheckWritable() error {
 	case Fenced:
 		return RoleError(fmt.Sprintf("this cluster is fenced, because %v has taken over; use that one", r.Other))
 	}
+	if r.Following.IsClosed {
+		return RoleError("this drill serves no keys, because its source has turned authentication on; " +
+			"end the drill with dolmen cluster follow")
+	}
 	return nil
 }
 
@@ -214,7 +226,7 @@ func (r *Record) CheckWritable() error {
 // nor linearizable reads.
 func (r *Record) CheckCurrent() error {
 	switch {
-	case r.Role == Fenced:
+	case r.Role == Fenced, r.Following.IsClosed:
 		return r.CheckWritable()
 	case r.Following.Stopped != "":
 		return RoleError("this standby has stopped following, and serves only serializable reads: " +
