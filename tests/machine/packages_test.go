@@ -78,6 +78,10 @@ func (m *machine) testSettings(t *testing.T) {
 	m.run(t, "dolmen certs create /etc/dolmen/root.key",
 		"printf '#!/bin/sh\\ntouch /run/wrapper-ran\\n' >/etc/dolmen/wrapper", "chmod +x /etc/dolmen/wrapper")
 
+	// The unit's sandbox hides /tmp. A program that lies there must still be able to check.
+	m.run(t, "echo 'name: a' >/tmp/hidden.yaml", "cp /usr/bin/dolmen /tmp/dolmen")
+	assert.Contains(t, m.run(t, "/tmp/"+check, "rm /tmp/dolmen"), "status 0")
+
 	// The machine must not need a message bus.
 	m.run(t, "systemctl stop dbus.socket dbus.service")
 	defer m.run(t, "systemctl start dbus.socket")
@@ -89,6 +93,7 @@ func (m *machine) testSettings(t *testing.T) {
 		{[]string{"'ExecStart=/usr/bin/dolmen --snapshot-cuont=5'"}, `did you mean --snapshot-count(?s:.*)status 2`},
 		{[]string{"ExecStart=/usr/bin/dolmn"}, `dolmn(?s:.*)status 1`},
 		{[]string{"'ExecStart=/usr/bin/dolmen --cluster-key=/etc/dolmen/root.key'"}, `permission denied(?s:.*)status 3`},
+		{[]string{"'ExecStart=/usr/bin/dolmen --config-file=/tmp/hidden.yaml'"}, `no such file(?s:.*)status 3`},
 		{[]string{"ExecStart=/usr/bin/dolmen", "EnvironmentFile=/missing"}, `environment files(?s:.*)status 3`},
 		{[]string{"ExecStart=/etc/dolmen/wrapper"}, `would accept(?s:.*)status 0`},
 		{

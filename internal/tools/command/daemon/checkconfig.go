@@ -49,8 +49,8 @@ log. It changes nothing, so the member may be running.
 Give it the member's flags and variables, and run it as the member's user in its working directory.
 Without a data directory, as in CI, it checks the settings for a new member.
 
-With --unit, systemd runs the check with the arguments, user, directory and variables of a service.
-If the service starts a wrapper script, the flags come from its running process.
+With --unit, systemd runs the check with the arguments, user, sandbox, directory and variables of a
+service. If the service starts a wrapper script, the flags come from its running process.
 
 Exit status:
   0  the member would accept the settings

@@ -119,6 +119,8 @@ func TestUnitProperties(t *testing.T) {
 		"ExecStart": {`{ path=/usr/bin/dolmen ; argv[]=/usr/bin/dolmen --name a b --cors= --x={"a": 1} $MORE ; ` +
 			`ignore_errors=no ; start_time=[n/a] ; stop_time=[n/a] ; pid=0 ; code=(null) ; status=0/0 }`},
 		"User":             {"dolmen"},
+		"ProtectHome":      {"yes"},
+		"StateDirectory":   {"dolmen"},
 		"WorkingDirectory": {"!/var/lib/dolmen"},
 		"Environment":      {`A=b "B=/a \"b\""`},
 		"EnvironmentFiles": {"/a b (ignore_errors=yes)", "/c (ignore_errors=no)"},
@@ -131,7 +133,8 @@ func TestUnitProperties(t *testing.T) {
 	require.Empty(t, splitArguments("", text))
 
 	require.Equal(t, []string{
-		"--property=User=dolmen", "--property=WorkingDirectory=-/var/lib/dolmen", "--setenv=A=b", `--setenv=B=/a "b"`,
+		"--property=User=dolmen", "--property=ProtectHome=yes", "--property=ReadWritePaths=-/var/lib/dolmen",
+		"--property=WorkingDirectory=-/var/lib/dolmen", "--setenv=A=b", `--setenv=B=/a "b"`,
 		"--property=EnvironmentFile=-/a b", "--property=EnvironmentFile=/c",
 	}, u.listRunOptions())
 }

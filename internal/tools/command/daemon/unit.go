@@ -24,8 +24,13 @@ var errUnitFails = errors.New("systemd would fail to start the service")
 // unit has the properties of a systemd service by their names, as systemctl shows them.
 type unit map[string][]string
 
-// checkUnit lets systemd run this program's check with the user, the directory, the variables and
-// the arguments of a service.
+// copiedProperties are the user of a service, and the parts of its sandbox that decide which files
+// it can read and write.
+const copiedProperties = "User,Group,SupplementaryGroups,ProtectSystem,ProtectHome,PrivateTmp,ReadWritePaths," +
+	"ReadOnlyPaths,InaccessiblePaths,BindPaths,BindReadOnlyPaths"
+
+// checkUnit lets systemd run this program's check with the user, the sandbox, the directory, the
+// variables and the arguments of a service.
 func checkUnit(ctx context.Context, name string, skipsFiles bool) (checkResult, error) {
 	program, err := os.Executable()
 	if err != nil {
@@ -55,7 +60,8 @@ func checkUnit(ctx context.Context, name string, skipsFiles bool) (checkResult, 
 // readUnit asks systemd for the properties of a service.
 func readUnit(ctx context.Context, name string) (unit, error) {
 	out, err := exec.CommandContext(ctx, "systemctl", "show", "--property=LoadState,NeedDaemonReload,MainPID,ExecStart,"+
-		"User,Group,SupplementaryGroups,WorkingDirectory,Environment,EnvironmentFiles", "--", name).Output()
+		"WorkingDirectory,Environment,EnvironmentFiles,StateDirectory,LogsDirectory,"+copiedProperties,
+		"--", name).Output()
 	if err != nil {
 		return nil, fmt.Errorf("ask systemctl for the settings of %s: %w", name, err)
 	}
@@ -164,12 +170,19 @@ func splitArguments(shown, unitText string) []string {
 	return args
 }
 
-// listRunOptions returns the options of systemd-run for a service with the user, the directory and
-// the variables of u.
+// listRunOptions returns the options of systemd-run for a service with the user, the sandbox, the
+// directory and the variables of u.
 func (u unit) listRunOptions() (options []string) {
-	for _, property := range []string{"User", "Group", "SupplementaryGroups"} {
+	for property := range strings.SplitSeq(copiedProperties, ",") {
 		if value := u.value(property); value != "" {
 			options = append(options, "--property="+property+"="+value)
+		}
+	}
+
+	// These stay writable in a sandbox. The properties themselves would create and chown them.
+	for _, kind := range [][2]string{{"StateDirectory", "/var/lib/"}, {"LogsDirectory", "/var/log/"}} {
+		for dir := range strings.FieldsSeq(u.value(kind[0])) {
+			options = append(options, "--property=ReadWritePaths=-"+kind[1]+dir)
 		}
 	}
 	if dir := u.value("WorkingDirectory"); dir != "" {
@@ -189,6 +202,9 @@ func (u unit) listRunOptions() (options []string) {
 	return options
 }
 
+// hiddenPlace matches the paths that ProtectHome and PrivateTmp hide.
+var hiddenPlace = regexp.MustCompile(`^/(home|root|run/user|tmp|var/tmp)/`)
+
 // runCheck runs a command line with inUnitFlag in a temporary service like u.
 //
 // Machines without a message bus must work too. That excludes --wait and --pipe of systemd-run, but
@@ -200,7 +216,15 @@ func (u unit) runCheck(ctx context.Context, commandLine []string) (result checkR
 	}
 	defer func() { err = errors.Join(err, output.Close(), os.Remove(output.Name())) }()
 
-	options := append(u.listRunOptions(), "--collect", "--description=dolmen check-config",
+	options := u.listRunOptions()
+	program := commandLine[0]
+	if hiddenPlace.MatchString(program) { // a new release is often checked where it was downloaded
+		visible := output.Name() + ".dolmen"
+		defer func() { _ = os.Remove(visible) }() // systemd creates it, unless it fails before
+		options = append(options, fmt.Sprintf("--property=BindReadOnlyPaths=%q:%s", program, visible))
+		commandLine = slices.Concat([]string{"env", visible}, commandLine[1:]) // systemd-run looks for its program
+	}
+	options = append(options, "--collect", "--description=dolmen check-config",
 		"--property=Type=oneshot", "--property=TimeoutStartSec=2min", "--property=StandardOutput=file:"+output.Name(), "--")
 	complaint, runErr := exec.CommandContext(ctx, "systemd-run", append(options, commandLine...)...).CombinedOutput()
 	printed, err := io.ReadAll(output)
@@ -208,5 +232,5 @@ func (u unit) runCheck(ctx context.Context, commandLine []string) (result checkR
 		return result, err
 	}
 	return checkResult{}, fmt.Errorf("systemd cannot run %s with the service's user and environment files (%w): %s",
-		commandLine[0], cmp.Or(runErr, io.ErrUnexpectedEOF), bytes.TrimSpace(append(complaint, printed...)))
+		program, cmp.Or(runErr, io.ErrUnexpectedEOF), bytes.TrimSpace(append(complaint, printed...)))
 }
