@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"io/fs"
 	"slices"
 	"sort"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -393,4 +395,11 @@ func (s *Spool) Close() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.store.closeFile()
+}
+
+// HasSpoolFiles reports whether a directory has files of a spool. A run without a backup removes
+// them, so they show that the last run had one.
+func HasSpoolFiles(fsys files.System, dir string) bool {
+	names, _ := fsys.ReadDir(dir) // it may be missing
+	return slices.ContainsFunc(names, func(e fs.DirEntry) bool { return strings.HasSuffix(e.Name(), fileSuffix) })
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -67,9 +68,16 @@ func compare(had datadir.Recorders, cfg *config.Config) (next datadir.Recorders,
 
 // FindLost returns what a start with cfg would lose. It only reads.
 func FindLost(cfg *config.Config) Lost {
-	record, _ := datadir.ReadTLSRecord(files.OS(), datadir.MemberDir(cfg.DataDir)) // start.CheckPast judges the error
-	_, lost := compare(record.Recorders, cfg)
+	_, lost := compare(readRecord(files.OS(), cfg.DataDir), cfg)
 	return lost
+}
+
+// readRecord returns what the member has had. Releases up to 1.5 have recorded no backup, but have
+// left its files.
+func readRecord(fsys files.System, dataDir string) datadir.Recorders {
+	record, _ := datadir.ReadTLSRecord(fsys, datadir.MemberDir(dataDir)) // start.CheckPast judges the error
+	record.Backup = record.Backup || writer.HasSpoolFiles(fsys, datadir.BackupDir(dataDir))
+	return record.Recorders
 }
 
 // Tracker keeps the record of a running member.
@@ -85,9 +93,7 @@ type Tracker struct {
 
 // NewTracker returns the tracker of a member that starts with cfg.
 func NewTracker(cfg *config.Config, fsys files.System, lg *zap.Logger) *Tracker {
-	t := &Tracker{lg: lg, fsys: fsys, dir: datadir.MemberDir(cfg.DataDir)}
-	record, _ := datadir.ReadTLSRecord(fsys, t.dir) // Update reports the error
-	t.had = record.Recorders
+	t := &Tracker{lg: lg, fsys: fsys, dir: datadir.MemberDir(cfg.DataDir), had: readRecord(fsys, cfg.DataDir)}
 	t.Update(cfg)
 	return t
 }

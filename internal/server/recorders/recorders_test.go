@@ -2,6 +2,7 @@ package recorders
 
 import (
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -45,4 +46,20 @@ func TestOnlyAWordEndsARecorder(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestBackupOfEarlierRelease: 1.5 has left no record, but the files of its spool.
+func TestBackupOfEarlierRelease(t *testing.T) {
+	dir := t.TempDir()
+	spooled := filepath.Join(datadir.BackupDir(dir), "0000000000000001.log")
+	require.NoError(t, os.MkdirAll(filepath.Dir(spooled), 0o700))
+	cfg, _, err := config.Parse([]string{"--data-dir=" + dir}, nil, nil)
+	require.NoError(t, err)
+	require.False(t, FindLost(cfg).Backup, "a restore creates the directory too")
+
+	require.NoError(t, os.WriteFile(spooled, nil, 0o600))
+	require.True(t, FindLost(cfg).Backup)
+	NewTracker(cfg, files.Unsynced(), zap.NewNop())
+	require.NoError(t, os.Remove(spooled))
+	require.True(t, FindLost(cfg).Backup, "after the start has emptied the spool")
 }
