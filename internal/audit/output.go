@@ -86,6 +86,10 @@ type File struct {
 	MaxSize, MaxAge, MaxBackups int
 	// Keep is how long an old file stays in spite of these limits, or 0. See also quotaPeriod.
 	Keep time.Duration
+
+	// Until LongerUntil, the three limits of Longer count in place of those above.
+	Longer      *File
+	LongerUntil time.Time
 }
 
 // maxBytes returns the size of a full file.
@@ -235,10 +239,15 @@ func (f *rotatedFile) reopen() error {
 
 // removeOld removes the old files that are too many or too old, unless f.Keep protects them.
 func (f *rotatedFile) removeOld(now time.Time) {
+	limits := &f.File
+	if now.Before(f.LongerUntil) {
+		limits = f.Longer
+	}
+
 	for i, old := range f.backups() {
-		isSurplus := f.MaxBackups > 0 && i >= f.MaxBackups
-		isExpired := f.MaxAge > 0 && old.rotated.Before(now.AddDate(0, 0, -f.MaxAge))
-		isKept := f.Keep > 0 && now.Sub(old.rotated) < f.Keep
+		isSurplus := limits.MaxBackups > 0 && i >= limits.MaxBackups
+		isExpired := limits.MaxAge > 0 && old.rotated.Before(now.AddDate(0, 0, -limits.MaxAge))
+		isKept := limits.Keep > 0 && now.Sub(old.rotated) < limits.Keep
 		if isKept || !isSurplus && !isExpired {
 			continue
 		}

@@ -108,6 +108,21 @@ type Recorders struct {
 
 	// AuditRules is true if only rules record requests, beside a level that is written as "none".
 	AuditRules bool `json:"audit_rules,omitempty"`
+
+	// AuditRetention is that of the last run with a file as its audit log. If it has replaced a
+	// longer one, LongerRetention counts until LongerUntil, in Unix seconds. Releases up to 1.6
+	// write none of these.
+	AuditRetention  AuditRetention `json:"audit_retention,omitzero"`
+	LongerRetention AuditRetention `json:"audit_longer,omitzero"`
+	LongerUntil     int64          `json:"audit_longer_until,omitempty"`
+}
+
+// AuditRetention has the settings that decide when an old file of the audit log is deleted.
+type AuditRetention struct {
+	IsKnown    bool          `json:"known"`
+	MaxAge     uint          `json:"max_age"`
+	MaxBackups uint          `json:"max_backups"`
+	Keep       time.Duration `json:"keep"`
 }
 
 // ReadTLSRecord returns the record in the directory of a member, zero if there is none.

@@ -43,6 +43,12 @@ func settingsProblems() []Problem {
 			"If the log is meant to end, set --audit-level=none, or the other setting that the member's log names",
 		found: isAbove("dolmen_audit_ended", 0),
 	}, {
+		Key: "audit-keep-shortens", Severity: Note, Page: "audit.md#keep-lines-for-a-period",
+		Sentence: "{member} keeps its audit log for less time now, and will delete older files a week after the change",
+		Advice: "If that is a mistake, set --audit-keep, --audit-max-backups and --audit-max-age as they were. " +
+			"To free the space now, delete the oldest files beside its --audit-log",
+		found: isAbove("dolmen_audit_keep_shortening", 0),
+	}, {
 		Key: SettingsDiffer, Severity: Warning, Page: page,
 		found:   func(c *Cluster, m *Member) bool { return len(c.Corrections(m)) > 0 },
 		explain: explainDifferentSettings,

@@ -258,6 +258,7 @@ func pageMishaps() []change {
 		{"changed file", func(m *actor) { m.Page.AwaitRestart = []string{"snapshot-count", "name"} }},
 		{"old copies", func(m *actor) { m.Page.OldCopies = []string{"/data/removed.first"} }},
 		{"unknown key", func(m *actor) { m.Page.ConfigSlips = []string{"the key backup is unknown"} }},
+		{"shorter audit log", func(m *actor) { m.set("dolmen_audit_keep_shortening", 1) }},
 		{"audit ended", func(m *actor) { m.set("dolmen_audit_ended", 1) }},
 		{"other quota", differ("quota-backend-bytes", "1", "2")},
 		{"other rules", differ("prefix-limits", "/a=1MiB", "/a=2MiB")},

@@ -42,6 +42,7 @@ type Config struct {
 	Files               files.System
 	RequestTimeout      time.Duration
 	IsForced            bool // this start has obeyed --force-new-cluster
+	Had                 datadir.Recorders
 
 	// Fail stops the member because of an error.
 	Fail func(error)
@@ -63,13 +64,16 @@ type Recorder struct {
 // Open only queues these lines and does not wait until they are written. A member with a full
 // disk must still start, because it can vote.
 func Open(c Config) (*Recorder, error) {
-	cfg := &c.Flags.Audit
+	cfg, longer := &c.Flags.Audit, c.Had.LongerRetention
 	file := audit.File{
 		Path:       cfg.Path,
 		MaxSize:    int(cfg.MaxSize),
 		MaxAge:     int(cfg.MaxAge),
 		MaxBackups: int(cfg.MaxBackups),
 		Keep:       cfg.Keep,
+
+		Longer:      &audit.File{MaxAge: int(longer.MaxAge), MaxBackups: int(longer.MaxBackups), Keep: longer.Keep},
+		LongerUntil: time.Unix(c.Had.LongerUntil, 0),
 	}
 	if cfg.Path == config.AuditStdout {
 		file.Path = "" // the log then writes to Out

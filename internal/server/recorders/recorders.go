@@ -6,6 +6,7 @@ package recorders
 
 import (
 	"sync/atomic"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
@@ -89,6 +90,8 @@ type Tracker struct {
 	// had is the record, also if it could not be written. Only Update uses it.
 	had  datadir.Recorders
 	lost atomic.Pointer[Lost]
+
+	longerUntil atomic.Int64 // as in had
 }
 
 // NewTracker returns the tracker of a member that starts with cfg.
@@ -102,7 +105,9 @@ func NewTracker(cfg *config.Config, fsys files.System, lg *zap.Logger) *Tracker 
 // logged, because a member on a full disk must start.
 func (t *Tracker) Update(cfg *config.Config) {
 	next, lost := compare(t.had, cfg)
+	followRetention(&next, t.had, &cfg.Audit, time.Now())
 	t.had = next
+	t.longerUntil.Store(next.LongerUntil)
 	t.lost.Store(&lost)
 	for _, sentence := range lost.Describe() {
 		t.lg.Warn(sentence)
@@ -117,6 +122,9 @@ func (t *Tracker) Update(cfg *config.Config) {
 		t.lg.Warn("a later start will not know whether this member has had a backup or an audit log", zap.Error(err))
 	}
 }
+
+// Record returns what the member has had. It must not overlap with Update.
+func (t *Tracker) Record() datadir.Recorders { return t.had }
 
 // Collectors returns the metrics that `dolmen status` and the alerts read.
 func (t *Tracker) Collectors() []prometheus.Collector {
@@ -133,5 +141,8 @@ func (t *Tracker) Collectors() []prometheus.Collector {
 			func(l *Lost) bool { return l.Backup }),
 		gauge("dolmen_audit_ended", "1 if the member has had an audit log, and has lost the settings for it.",
 			func(l *Lost) bool { return l.Audit || l.AuditRules }),
+		gauge("dolmen_audit_keep_shortening",
+			"1 during the week for which the audit log still keeps its old files by earlier, longer settings.",
+			func(*Lost) bool { return time.Now().Unix() < t.longerUntil.Load() }),
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
@@ -62,4 +63,35 @@ func TestBackupOfEarlierRelease(t *testing.T) {
 	NewTracker(cfg, files.Unsynced(), zap.NewNop())
 	require.NoError(t, os.Remove(spooled))
 	require.True(t, FindLost(cfg).Backup, "after the start has emptied the spool")
+}
+
+func TestShorterRetentionWaits(t *testing.T) {
+	const day = 24 * time.Hour
+	var record datadir.Recorders
+	for _, start := range []struct {
+		day   int64
+		flags string
+		keep  time.Duration // of the longer retention
+		until int64         // a day, or 0
+	}{
+		{0, "--audit-log=a --audit-keep=365d", 0, 0},
+		{1, "--audit-log=a", 365 * day, 8},
+		{2, "--audit-log=a --audit-keep=365d", 0, 0},
+		{3, "--audit-log=a --audit-keep=90d", 365 * day, 10},
+		{4, "--audit-log=a --audit-keep=90d", 365 * day, 10},
+		{9, "--audit-log=a", 365 * day, 16},
+		{16, "--audit-log=a", 0, 0},
+		{17, "--audit-log=a --audit-max-backups=0", 0, 0},
+		{18, "", 0, 0},
+		{30, "--audit-log=a", 0, 37},
+	} {
+		cfg, _, err := config.Parse(strings.Fields(start.flags), nil, nil)
+		require.NoError(t, err)
+		var next datadir.Recorders
+		followRetention(&next, record, &cfg.Audit, time.Unix(start.day*86400, 0))
+		record = next
+
+		require.Equal(t, start.keep, record.LongerRetention.Keep, start.day)
+		require.Equal(t, start.until*86400, record.LongerUntil, start.day)
+	}
 }
