@@ -26,6 +26,7 @@ import (
 //	<data-dir>/member/NOSPACE    the member's own quota has raised its alarm: see member.AlarmMarker
 //	<data-dir>/member/SETTINGS   the settings with which the log is applied: see LogSettings
 //	<data-dir>/member/TLS        which ports the member has served with TLS: see TLSRecord
+//	<data-dir>/member/QUOTA      the member's quota, and about how much it stores: see QuotaFile
 //	<data-dir>/member/AUDIT      the last line of the audit log: see audit.Saved
 //	<data-dir>/member/PASSWORD   a command waits for a new password of root: see PasswordRequest
 //	<data-dir>/member/TIMES      which revision was current at which time: see package history
@@ -80,6 +81,9 @@ const (
 
 	// NoSpaceFile is written by package member. A member can do without it.
 	NoSpaceFile = "NOSPACE"
+
+	// QuotaFile is written by package server, for check-config. A member can do without it.
+	QuotaFile = "QUOTA"
 
 	// AuditFile is written by package audit. A member can do without it.
 	AuditFile = "AUDIT"

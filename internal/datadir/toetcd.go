@@ -278,6 +278,7 @@ func (d *Directory) finishConversionToEtcd() error {
 		isOurs := slices.Contains([]string{
 			engineDir, importDir, exportDir, backupDir, ReceivedDir, forcedFile, firstRunFile, progressFile, TimesFile,
 			WritersFile, restoredFile, AuditFile, foundingFile, passwordFile, MovedFile, StandbysFile, settingsFile,
+			QuotaFile,
 			NoSpaceFile, votersFile, repairsFile, incomingDir, damagedDir,
 		}, e.Name())
 		if isStagedEngine || isKeyIndex || isOurs {

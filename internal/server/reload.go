@@ -2,8 +2,6 @@ package server
 
 import (
 	"crypto/tls"
-	"errors"
-	"fmt"
 
 	"go.uber.org/zap"
 
@@ -19,7 +17,7 @@ func (m *Member) Reload(cfg *config.Config) error {
 	if err != nil {
 		return err
 	}
-	if err := m.checkQuota(settings.QuotaBytes); err != nil {
+	if err := m.readQuotaUse().checkNext(settings.QuotaBytes); err != nil {
 		return err
 	}
 	previous := m.settings.reloaded.Load()
@@ -50,20 +48,6 @@ func (m *Member) Reload(cfg *config.Config) error {
 		}
 	}
 	return nil
-}
-
-// ErrQuotaTooLow refuses a reload that would stop all writes.
-var ErrQuotaTooLow = errors.New("quota-backend-bytes would fall below the size of the stored data")
-
-// checkQuota returns ErrQuotaTooLow if a new quota is lower than the present one, and than the
-// data.
-func (m *Member) checkQuota(quota int64) error {
-	present, stored := m.requests.quota.Limit(), m.storage.state.QuotaBytes()
-	if isLowered := quota >= 0 && (present < 0 || quota < present); !isLowered || quota >= stored {
-		return nil
-	}
-	return fmt.Errorf("%w: it would be %d bytes, but %d are stored; set a higher one, or first delete and compact",
-		ErrQuotaTooLow, quota, stored)
 }
 
 // ReportConfigFile records for the status page why the member could not start with its present

@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -54,7 +55,8 @@ service. If the service starts a wrapper script, the flags come from its running
 
 Exit status:
   0  the member would accept the settings
-  1  the member would refuse them, and the error says what to change
+  1  the member would refuse them, or all writes because its quota falls below its data; the error
+     says what to change
   2  the command line is invalid
   3  the check is incomplete: a file is missing or cannot be read
   4  the member would start, but a key is unknown or given twice, or its backup or audit log would
@@ -191,7 +193,7 @@ func (c configCheck) check(ctx context.Context, lg *zap.Logger) (*config.Config,
 		lg.Warn("if it runs here and as this user, " + err.Error())
 		return cfg, nil
 	}
-	return cfg, err
+	return cfg, cmp.Or(err, server.CheckQuota(cfg))
 }
 
 // isLargeInMemory reports whether reading the member's data could leave the member without memory.

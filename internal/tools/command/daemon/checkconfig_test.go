@@ -1,17 +1,21 @@
 package daemon
 
 import (
+	"errors"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/server"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
+	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
 
 func runCheckConfig(t *testing.T, args ...string) (status int, output string) {
@@ -81,6 +85,31 @@ func TestCheckConfigBesideMember(t *testing.T) {
 	require.NoError(t, check(password), "the change is only in the log")
 	require.NoError(t, m.Close(ctx))
 	require.NoError(t, check(password))
+}
+
+// TestCheckConfigOfQuota: a quota below the data is refused only if it is lower than before.
+func TestCheckConfigOfQuota(t *testing.T) {
+	slowtest.Skip(t)
+	dir := "--data-dir=" + t.TempDir()
+	check := func(quota string) error {
+		_, err := configCheck{args: []string{dir, "--quota-backend-bytes=" + quota}}.check(t.Context(), zap.NewNop())
+		return err
+	}
+	m := embedtest.Start(t, dir, "--storage-engine=pebble", "--quota-backend-bytes=8G")
+	client, err := m.Client()
+	require.NoError(t, err)
+	for range 10 {
+		_, err := client.Put(t.Context(), "k", strings.Repeat("v", 1<<20))
+		require.NoError(t, err)
+	}
+
+	require.Eventually(t, func() bool { return errors.Is(check("8M"), server.ErrQuotaTooLow) },
+		time.Minute, 100*time.Millisecond)
+	require.NoError(t, check("1G"))
+
+	require.NoError(t, m.Close(t.Context()))
+	embedtest.Start(t, dir, "--storage-engine=pebble", "--quota-backend-bytes=8M")
+	require.Eventually(t, func() bool { return check("8M") == nil }, time.Minute, 100*time.Millisecond)
 }
 
 // TestCheckConfigOfFile has the slips that etcd's parser lets pass.
