@@ -10,8 +10,11 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"os/signal"
 	"path"
 	"regexp"
+	"sync/atomic"
+	"syscall"
 
 	"github.com/spf13/cobra"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -34,6 +37,8 @@ type editCall struct {
 	conn *past.Connection
 	// kept is the file with an edited text that is not known to be in the cluster, or "".
 	kept string
+	// isEditing is true while the editor runs.
+	isEditing atomic.Bool
 }
 
 // EditCommand returns the command "edit".
@@ -51,10 +56,23 @@ value had no line break at its end, it does not get one. The command works with 
 		Example: "  dolmen edit /app/config\n  VISUAL='code --wait' dolmen edit /app/config --context prod",
 		Args:    command.OneArgument("key"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			err := withConnection(cmd, p, func(ctx context.Context, conn *past.Connection) error {
-				c.in, c.conn = cmd.InOrStdin(), conn
+			c.in = cmd.InOrStdin()
+			hadTerminal := command.IsTerminal(c.in)
+			connected, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP)
+			defer stop()
+			cmd.SetContext(connected)
+
+			filtered := *p
+			filtered.StopSignals = func() <-chan os.Signal { return c.awaitStop(connected) }
+			err := withConnection(cmd, &filtered, func(ctx context.Context, conn *past.Connection) error {
+				c.conn = conn
 				return c.edit(ctx, args[0])
 			})
+
+			// Without a terminal, the user would not learn of a file that may hold a secret.
+			if c.kept != "" && (connected.Err() != nil || hadTerminal != command.IsTerminal(c.in)) {
+				c.removeDraft()
+			}
 			if c.kept != "" {
 				return command.Failure(fmt.Errorf("%w\nYour text is in %s", err, command.Quote(c.kept)))
 			}
@@ -65,6 +83,25 @@ value had no line break at its end, it does not get one. The command works with 
 	c.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	cmd.Flags().BoolVarP(&c.yes, "yes", "y", false, "do not ask before the value is written")
 	return cmd
+}
+
+// awaitStop returns a channel for the first signal that stops the command before ctx ends. As in
+// Git, Ctrl-C belongs to the editor while that runs.
+func (c *editCall) awaitStop(ctx context.Context) <-chan os.Signal {
+	signals, stops := c.StopSignals(), make(chan os.Signal, 1)
+	go func() {
+		for ctx.Err() == nil {
+			select {
+			case <-ctx.Done():
+			case s := <-signals:
+				if s != os.Interrupt || !c.isEditing.Load() {
+					stops <- s
+					return
+				}
+			}
+		}
+	}()
+	return stops
 }
 
 // editRecord is the result of "edit" as JSON.
@@ -86,7 +123,7 @@ func (c *editCall) edit(ctx context.Context, key string) error {
 	editorErr := c.runEditor()
 	value, err := os.ReadFile(c.kept)
 	if err == nil {
-		value = trimAddedLineBreak(old.Value, value)
+		value = trimAddedLineBreak(old.Value, trimAddedMark(old.Value, value))
 	}
 	isSame := bytes.Equal(value, old.Value)
 	if isSame || len(value) == 0 {
@@ -169,7 +206,9 @@ func (c *editCall) removeDraft() {
 // interprets the variable, which may have arguments.
 func (c *editCall) runEditor() error {
 	editor := cmp.Or(command.Getenv(c.Environ, "VISUAL"), command.Getenv(c.Environ, "EDITOR"), "vi")
-	cmd := exec.Command("sh", "-c", editor+` "$1"`, "sh", c.kept)
+	c.isEditing.Store(true)
+	defer c.isEditing.Store(false)
+	cmd := exec.Command("sh", "-c", "trap : INT; "+editor+` "$1"`, "sh", c.kept) // the shell outlasts Ctrl-C too
 	cmd.Stdout, cmd.Stderr = c.format.Messages(c.Process), c.Stderr
 	if command.IsTerminal(c.in) { // other input has the answer to the question
 		cmd.Stdin = c.in
@@ -178,6 +217,15 @@ func (c *editCall) runEditor() error {
 		return fmt.Errorf("the editor %q has failed: %w", editor, err)
 	}
 	return nil
+}
+
+// trimAddedMark removes a byte order mark that an editor has added.
+func trimAddedMark(old, edited []byte) []byte {
+	mark := []byte("\ufeff")
+	if bytes.HasPrefix(old, mark) {
+		return edited
+	}
+	return bytes.TrimPrefix(edited, mark)
 }
 
 // trimAddedLineBreak removes the line break that editors add at the end of a file. It would become

@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/spf13/cobra"
@@ -45,6 +46,9 @@ func TestEdit(t *testing.T) {
 		"it writes": {old: "old", editor: saves, answer: "y", want: "new",
 			says: "-old\n    +new\n\nApply these changes to the cluster at " + at + " (context prod)? [y/N] Wrote"},
 		"a line break stays": {old: "old\n", editor: saves, answer: "y", want: "new\n"},
+		"a byte order mark":  {old: "old", editor: `printf '\357\273\277new' >`, answer: "y", want: "new"},
+		"the terminal closes": {old: "old", editor: saves + ` "$1"; kill -HUP $PPID; :`, fails: true, want: "old",
+			meanwhile: func() { <-t.Context().Done() }},
 		"no change":          {old: "new", editor: saves, says: "unchanged", want: "new"},
 		"broken JSON":        {old: "{}", editor: saves, fails: true, keepsText: true, says: "valid JSON", want: "{}"},
 		"an empty file":      {old: "old", editor: ": >", answer: "y", fails: true, says: "is empty", want: "old"},
@@ -93,4 +97,27 @@ func TestEdit(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestEditOutlastsCtrlC: the terminal sends the signal to the command, its shell and the editor.
+func TestEditOutlastsCtrlC(t *testing.T) {
+	m, client := startMember(t)
+	change(t, client, "k", "old")
+	c := commandtest.New(t, "dolmen", "edit", "k", "--yes", "--endpoints="+m.Endpoints()[0])
+	require.NoError(t, syscall.Mkfifo("gate", 0o600))
+	c.Environ = []string{`VISUAL=kill -INT $$; cat gate >`}
+
+	// Opening the pipe waits for the editor. The second signal shows that the first was handled.
+	signals := make(chan os.Signal)
+	c.StopSignals = func() <-chan os.Signal { return signals }
+	go func() {
+		gate, _ := os.OpenFile("gate", os.O_WRONLY, 0) // the test fails without the text
+		defer gate.Close()
+		signals <- os.Interrupt
+		signals <- os.Interrupt
+		gate.WriteString("new")
+	}()
+
+	require.Zero(t, c.Run(EditCommand(&c.Process)).Status, c.Errs.String())
+	require.Equal(t, "new", readValues(t, client, "k")["k"])
 }
