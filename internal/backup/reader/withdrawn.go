@@ -2,19 +2,23 @@ package reader
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"maps"
+	"os"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
+	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
 	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/when"
+	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
@@ -66,6 +70,49 @@ func (a *Archive) ReadWithdrawn(ctx context.Context, p *Point, restored *auth.Vi
 		}
 	}
 	return FindWithdrawn(restored, later)
+}
+
+// ErrNotArchived says that an archive cannot restore the state of a snapshot file.
+var ErrNotArchived = errors.New("the archive does not have the state of this file")
+
+// ReadWithdrawnAfterFile is ReadWithdrawn for a snapshot file with the contents c. A file does not
+// name its cluster, and several may share the archive. So it restores each state with the file's
+// position to the temporary file at path, and compares the data.
+func (a *Archive) ReadWithdrawnAfterFile(
+	ctx context.Context, c *etcdfile.Contents, scratch, path string,
+) (Withdrawn, error) {
+	quiet := *a
+	quiet.Warnings = io.Discard
+	data, failure := snapfile.PointOf(c), error(nil)
+	covers := func(r archive.Range) bool {
+		return r.From.Index <= c.Index && c.Index <= r.To.Index &&
+			r.From.Revision <= data.Revision && data.Revision <= r.To.Revision
+	}
+
+	for _, l := range a.Catalog.Timelines {
+		if !slices.ContainsFunc(l.Ranges(), covers) {
+			continue
+		}
+		id := archive.PointID{Timeline: l.ID, Index: c.Index}
+		point, err := quiet.findPoint(ctx, when.When{Point: id.String()}, archive.Choice{}, scratch)
+		var restored *replay.Point
+		if err == nil {
+			restored, err = quiet.Restore(ctx, point, scratch, path)
+		}
+		if err != nil {
+			failure = err
+			continue
+		}
+
+		isSame := snapfile.Verify(ctx, path, data) == nil
+		if err := os.Remove(path); err != nil {
+			return Withdrawn{}, err
+		}
+		if isSame {
+			return a.ReadWithdrawn(ctx, point, restored.Users, scratch), nil
+		}
+	}
+	return Withdrawn{}, cmp.Or(failure, ErrNotArchived)
 }
 
 // isFollowedIn reports whether a timeline of the point's cluster has entries after the point.

@@ -42,13 +42,20 @@ func PointOptions(
 	a *reader.Archive, point *reader.Point, file string, withdrawn reader.Withdrawn,
 ) datadir.RestoreOptions {
 	note := archive.RestoreNote{Cluster: point.Cluster.ID, Point: point.ID.String()}
-	notes := map[string]any{archive.RestoreNoteFile: note}
-	if len(withdrawn.Revocations) > 0 {
-		notes[archive.RevocationsFile] = withdrawn.Revocations
-	}
+	notes := RevocationNotes(withdrawn)
+	notes[archive.RestoreNoteFile] = note
 	return datadir.RestoreOptions{
 		Snapshot: file, BumpRevision: point.ID.Bump, Point: note.Point, Progress: a.Progress, ArchiveNotes: notes,
 	}
+}
+
+// RevocationNotes returns the RestoreOptions.ArchiveNotes that keep the later revocations in force.
+func RevocationNotes(withdrawn reader.Withdrawn) map[string]any {
+	notes := map[string]any{}
+	if len(withdrawn.Revocations) > 0 {
+		notes[archive.RevocationsFile] = withdrawn.Revocations
+	}
+	return notes
 }
 
 // CheckTarget returns an error if Restore would refuse the data directory in cfg.

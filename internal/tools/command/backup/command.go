@@ -18,6 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
 	"github.com/dolmen-io/dolmen/internal/base/when"
 	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
 
@@ -61,6 +62,9 @@ type pointRecord struct {
 	Cluster   string    `json:"cluster"`
 	Label     string    `json:"label,omitempty"`
 	IsSuspect bool      `json:"suspect,omitempty"`
+
+	// Revocations came after the state. Only "fetch" sets them.
+	Revocations []auth.Revocation `json:"revoked_later,omitempty"`
 
 	// Only "verify" sets the following fields. Checksums is how many checksums of members were
 	// compared, and Compared names the full snapshot with which the state was compared. Gaps lists
@@ -133,14 +137,16 @@ contains the changes of leases and users between revisions 100 and 101.
 					return err
 				}
 
+				withdrawn := a.ReadWithdrawn(ctx, point, restored.Users, out+scratchSuffix)
+
 				end() // erases the progress bar
 				record := newPointRecord(point, restored)
-				record.File = out
+				record.File, record.Revocations = out, withdrawn.Revocations
 				return form.Print(p.Stdout, record,
 					fmt.Sprintf(
 						"Wrote %s in %v: %s.\nPoint ID: %s\nMake a member from it with: dolmen snapshot restore %s --data-dir new.etcd\n",
 						out, time.Since(start).Round(time.Millisecond), point, point.ID,
-						command.Quote(out)))
+						command.Quote(out))+describeRevived(withdrawn.Revocations))
 			})
 		},
 	}
@@ -154,10 +160,22 @@ contains the changes of leases and users between revisions 100 and 101.
 	return cmd
 }
 
+// describeRevived names the revocations that a fetched file lacks.
+func describeRevived(later []auth.Revocation) (text string) {
+	for _, r := range later {
+		text += fmt.Sprintf("The certificates for %s were revoked later. Restore with --as-member, or revoke them again.\n",
+			command.Quote(r.Name))
+	}
+	return text
+}
+
+// scratchSuffix ends the name of the temporary directory beside a fetched file.
+const scratchSuffix = ".restoring"
+
 // fetch writes the state that the flags name to the new snapshot file out. Temporary files are in a
 // directory beside it.
 func (s *Source) fetch(ctx context.Context, a *reader.Archive, out string) (*reader.Point, *replay.Point, error) {
-	scratch := out + ".restoring"
+	scratch := out + scratchSuffix
 	point, err := s.Find(ctx, a, scratch)
 	if err != nil {
 		return nil, nil, err

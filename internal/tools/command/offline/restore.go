@@ -260,7 +260,8 @@ twice. All members must begin with the same state and revision. So for several m
 command once with --dry-run, which prints a point ID, and pass that ID as --at for each member.
 A point ID serves one restore. The command refuses an ID from which a cluster has already run.
 
-Certificates that were revoked after a state of the archive stay revoked.
+Certificates that were revoked after a state of the archive stay revoked. For a file, that needs
+--as-member, with which the command finds the file's state in the member's --backup-to.
 
 With --skip-hash-check, FILE can be the data directory of a stopped member, or its member/snap/db.
 If that member's raft log is damaged, the restore stops at the damage and says which revision it has
@@ -358,8 +359,9 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 		return errors.New("a snapshot file needs no point ID with --keep-revisions; leave out --at and --dry-run")
 	}
 
-	// The source is a file, so refuse the flags that only an archive needs.
-	if name := f.source.FindGivenFlag(); name != "" {
+	// The source is a file, so refuse the flags that only an archive needs. The member's own
+	// archive may be encrypted.
+	if name := f.source.FindGivenFlag(); name != "" && (name != "identity" || !f.asMember) {
 		return fmt.Errorf(
 			"--%s needs --at, for a restore from a continuous backup; a snapshot file needs no such flag", name)
 	}
@@ -461,14 +463,15 @@ func (f *restoreFlags) writeRestoredPoint(
 			r.Revision)
 	}
 	text += fmt.Sprintf("Point ID: %s\n", point.ID) + m.describeCluster(r, othersAt(point.ID))
-	text += withdrawn.Describe() +
-		"Users, passwords and permissions are those of this state; repeat any later changes.\n"
+	text += withdrawn.Describe() + oldUsersText
 	if f.keep {
 		text += oldTokensText + "restore without --keep-revisions.\n"
 	}
 	return f.format.Print(p.Stdout, record, text)
 }
 
-// oldAccessText is for a snapshot file. It is also for one without users, because certificates are
-// revoked without them.
+const oldUsersText = "Users, passwords and permissions are those of this state; repeat any later changes.\n"
+
+// oldAccessText is for a snapshot file that no archive continues. It is also for one without users,
+// because certificates are revoked without them.
 const oldAccessText = "Passwords, permissions and certificate revocations are those of this state; repeat any later changes.\n"

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/reader"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
@@ -23,6 +24,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
+	"github.com/dolmen-io/dolmen/internal/tools/command/backup"
 )
 
 func TestSnapshotRestore(t *testing.T) {
@@ -312,4 +314,42 @@ func TestRestoreReadsRevocationsUpToDamage(t *testing.T) {
 	require.Contains(t, c.Errs.String(), "Note: the end of timeline "+r.Timeline+" cannot be read")
 	require.Contains(t, c.Out.String(), "dolmen certs unrevoke readable --keep FILE")
 	require.NotContains(t, c.Out.String(), "lost")
+}
+
+// TestFetchedFileKeepsRevocations: the restore finds the file's own cluster in a shared archive.
+func TestFetchedFileKeepsRevocations(t *testing.T) {
+	dir := t.TempDir()
+	var timeline string
+	for i, name := range []string{"staging", "production"} {
+		r := commandtest.NewDirRecorder(t, dir, 1)
+		r.Timeline = fmt.Sprintf("20240506t143001z-0000000%d", i+2)
+		r.Apply("member add 1")
+		r.Apply(fmt.Sprintf(`put: {key: "k", value: %q}`, name))
+		r.ArchiveSegment()
+		r.ArchiveFull()
+		r.Apply(`put: {key: "k"}`)
+		r.Apply(fmt.Sprintf("auth_role_add: {name: %q}", auth.Revocation{Name: name, Time: time.Now()}.Role()))
+		r.ArchiveSegment()
+		origin := archive.Origin{Timeline: r.Timeline, Cluster: r.Timeline, Raft: 1}
+		require.NoError(t, r.Target.Create(t.Context(), origin.Name(), strings.NewReader("{}")))
+		timeline = r.Timeline
+	}
+
+	file := filepath.Join(t.TempDir(), "point.db")
+	fetch := commandtest.New(t, "dolmen", "backup", "fetch", dir, "--at=2", "--cluster="+timeline, "-o", file)
+	require.Zero(t, fetch.Run(backup.NewCommand(&fetch.Process)).Status, fetch.Errs.String())
+	require.Contains(t, fetch.Out.String(), "The certificates for production were revoked later")
+
+	environ := []string{"DOLMEN_BACKUP_TO=" + dir}
+	for _, flags := range [][]string{{"--as-member"}, {"--as-member", "--keep-revisions"}} {
+		restoreWith(t, command.StatusOK, environ, append(flags, file)...)
+		later, err := files.ReadJSON[[]auth.Revocation](files.OS(),
+			filepath.Join(datadir.BackupDir("data"), archive.RevocationsFile))
+		require.NoError(t, err)
+		require.Len(t, later, 1)
+		require.Equal(t, "production", later[0].Name)
+	}
+
+	c := restoreWith(t, command.StatusOK, environ, "--as-member", snapshotFile(t))
+	require.Contains(t, c.Out.String(), reader.ErrNotArchived.Error())
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"io"
 	"strings"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/datadir/seed"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 )
@@ -73,10 +75,12 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	// describeCluster prints this as the end of the sentence "restore each other member ...".
 	howToRestoreOthers := "from the same file in the same way, which must print the same ID"
 
+	own := f.readOwnArchive(ctx, p, m) // may be nil
+
 	// The point ID of the file decides by how much the revisions are raised. Without one,
 	// --bump-revision does.
 	if f.fileAt() != "" {
-		id, err := f.findFilePoint(ctx, p, m, file)
+		id, err := f.findFilePoint(ctx, p, m, file, own)
 		if err != nil {
 			return err
 		}
@@ -87,6 +91,16 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	} else {
 		warnIfOutdated(p, file) // findFilePoint does that in the other case
 		f.noteFileRevisions(p)
+	}
+
+	accessText, withdrawn := oldAccessText, reader.Withdrawn{}
+	if own != nil && file == from { // the export of a member occupies the temporary file
+		if withdrawn, err = f.readWithdrawn(ctx, p, m, file, own); err != nil {
+			reason, _, _ := strings.Cut(err.Error(), "\n")
+			accessText = "No later revocations were read from the archive: " + reason + ".\n" + accessText
+		} else {
+			accessText, o.ArchiveNotes = withdrawn.Describe()+oldUsersText, seed.RevocationNotes(withdrawn)
+		}
 	}
 
 	bar := p.ProgressBar()
@@ -108,7 +122,7 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	} else {
 		f.warnOfScale(p.Stderr, m, restored.Revision)
 	}
-	text += m.describeCluster(restored, howToRestoreOthers) + oldAccessText
+	text += m.describeCluster(restored, howToRestoreOthers) + accessText
 	if o.BumpRevision == 0 { // warn that fencing tokens go back with the revisions
 		text += oldTokensText + "use \"dolmen snapshot restore\", which raises the revisions by default.\n"
 	}
@@ -117,8 +131,28 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 		Point   string `json:"point_id,omitempty"`
 		Warning string `json:"warning"`
 		Damage  string `json:"damage,omitempty"`
-	}{newRestoredContents(from, m.cfg.DataDir, restored), o.Point, f.scaleWarning, f.damageWarning}
+
+		Withdrawn reader.Withdrawn `json:"withdrawn_later,omitzero"`
+	}{newRestoredContents(from, m.cfg.DataDir, restored), o.Point, f.scaleWarning, f.damageWarning, withdrawn}
 	return f.format.Print(p.Stdout, record, text)
+}
+
+// readWithdrawn returns the credentials that the archive a has withdrawn after the state of a file.
+func (f *restoreFlags) readWithdrawn(
+	ctx context.Context, p *command.Process, m newMember, file string, a *reader.Archive,
+) (reader.Withdrawn, error) {
+	quiet := *p
+	quiet.Stderr, quiet.Terminal = io.Discard, false // the restore has warned of this file already
+	const verifyChecksum = false
+	c, err := scanSnapshot(ctx, &quiet, file, verifyChecksum)
+	if err != nil {
+		return reader.Withdrawn{}, err
+	}
+	scratch, path, err := f.prepareScratch(m)
+	if err != nil {
+		return reader.Withdrawn{}, err
+	}
+	return a.ReadWithdrawnAfterFile(ctx, c, scratch, path)
 }
 
 // findFilePoint returns the point that --at names in a snapshot file. It reads the whole file, and
@@ -126,7 +160,7 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 // same point, it refuses --at=latest with an error that names the point ID to use. After an
 // error the caller must not use the returned point.
 func (f *restoreFlags) findFilePoint(
-	ctx context.Context, p *command.Process, m newMember, file string,
+	ctx context.Context, p *command.Process, m newMember, file string, own *reader.Archive,
 ) (snapfile.PointID, error) {
 	const verifyChecksum = false // the restore itself verifies it, unless --skip-hash-check is set
 	c, err := scanSnapshot(ctx, p, file, verifyChecksum)
@@ -136,8 +170,8 @@ func (f *restoreFlags) findFilePoint(
 
 	var archived int64
 	var timelines []*archive.Timeline
-	if a := f.readOwnArchive(ctx, p, m); a != nil {
-		archived, timelines = a.HighestRevision(), a.Catalog.Timelines
+	if own != nil {
+		archived, timelines = own.HighestRevision(), own.Catalog.Timelines
 	}
 	now := time.Now()
 	id, err := chooseFilePoint(c, f.fileAt(), archived, now)
