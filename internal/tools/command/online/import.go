@@ -100,14 +100,17 @@ command is interrupted, run it again to write the rest. It works with etcd clust
 
 // checkPrune refuses a prefix with which --prune would reach keys that the user has not meant.
 func (c *importCall) checkPrune() error {
-	last, _ := utf8.DecodeLastRuneInString(c.Target())
-	switch {
-	case !c.Prune:
-	case c.Prefix == "" || c.Target() == "":
-		return errors.New("--prune needs --prefix, and neither that nor --to-prefix may be empty")
-	case unicode.IsLetter(last) || unicode.IsDigit(last):
-		return fmt.Errorf("--prune would also delete keys such as %s; end the prefix with its separator, as in %s",
-			command.Quote(c.Target()+"2/key"), command.Quote(c.Target()+"/"))
+	if !c.Prune {
+		return nil
+	}
+	for _, prefix := range []string{c.Target(), c.Prefix} {
+		switch last, _ := utf8.DecodeLastRuneInString(prefix); {
+		case prefix == "":
+			return errors.New("--prune needs --prefix, and neither that nor --to-prefix may be empty")
+		case unicode.IsLetter(last) || unicode.IsDigit(last):
+			return fmt.Errorf("--prune would also cover keys such as %s; end the prefix with its separator, as in %s",
+				command.Quote(prefix+"2/key"), command.Quote(prefix+"/"))
+		}
 	}
 	return nil
 }
@@ -151,6 +154,8 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 	switch {
 	case errors.Is(err, transfer.ErrNothingToKeep), errors.Is(err, transfer.ErrPartialExport):
 		return fmt.Errorf("%s: %w\nNothing was written. Check the file and --prefix", name, err)
+	case errors.Is(err, transfer.ErrIncompleteExport):
+		return fmt.Errorf("%s: %w\nNothing was written", name, err)
 	case errors.As(err, new(*transfer.FileError)):
 		return fmt.Errorf("%s, %w\nNothing was written", name, err)
 	case errors.As(err, new(*transfer.DeniedError)):

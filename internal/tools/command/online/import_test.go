@@ -7,8 +7,10 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
@@ -181,6 +183,7 @@ func TestImportPrune(t *testing.T) {
 		prune(command.StatusUsage, file, "--yes", "--prefix=/app")
 		prune(command.StatusUsage, file, "--yes", "--prefix=/app/", "--to-prefix=")
 		prune(command.StatusUsage, file, "--yes", "--prefix=/app/", "--to-prefix=/cop")
+		prune(command.StatusUsage, file, "--yes", "--prefix=/app", "--to-prefix=/copy/")
 		for _, text := range []string{"", "[]", "[" + a + ",", a + "\n", `[{"key":"/other/a","value":""}]`} {
 			prune(command.StatusFailed, write("bad.json", text), "--yes", "--prefix=/app/")
 		}
@@ -217,4 +220,36 @@ func TestImportPrune(t *testing.T) {
 		}
 		require.Contains(t, readValues(t, client, "/app/"), "/app/extra")
 	})
+}
+
+// TestPruneNeedsWholeExport: an export that has left keys out deletes none of them.
+func TestPruneNeedsWholeExport(t *testing.T) {
+	m, client := startMember(t)
+	at, dir := m.Endpoints()[0], t.TempDir()
+	for _, key := range []string{"/app/", "/app/secret"} {
+		change(t, client, key, "v")
+	}
+	exportWithout := func(omitted string) string {
+		var text strings.Builder
+		_, err := transfer.Export{
+			Client: &revert.Client{Client: client, Timeout: time.Minute}, Keys: revert.WithPrefix("/app/"),
+			Omit: func(kv *mvccpb.KeyValue) bool { return string(kv.Key) == omitted },
+		}.Write(t.Context(), &text)
+		require.NoError(t, err)
+		return text.String()
+	}
+	oneKey, _ := run(t, at, command.StatusOK, "export", "/app/")
+	all, _ := run(t, at, command.StatusOK, "export", "--prefix=")
+
+	for _, text := range []string{exportWithout("/app/secret"), oneKey} {
+		file := servertest.WriteFile(t, dir, "app.json", []byte(text))
+		_, errs := run(t, at, command.StatusFailed, "import", file, "--prefix=/app/", "--prune", "--yes")
+		require.Contains(t, errs, transfer.ErrIncompleteExport.Error())
+		run(t, at, command.StatusOK, "import", file, "--yes")
+	}
+	for _, text := range []string{exportWithout("none"), all} {
+		file := servertest.WriteFile(t, dir, "app.json", []byte(text))
+		run(t, at, command.StatusOK, "import", file, "--prefix=/app/", "--prune", "--yes")
+	}
+	require.Len(t, readValues(t, client, "/app/"), 2)
 }

@@ -62,7 +62,11 @@ func (e Export) WriteKeys(w io.Writer, read func(func(*mvccpb.KeyValue) error) e
 	done := Exported{Revision: e.Revision}
 	out := bufio.NewWriterSize(w, 64<<10) // it keeps the first error for later writes and for Flush
 	fmt.Fprintf(out, `{"dolmen_export": %d, "revision": %d, `, formatVersion, done.Revision)
-	if start := e.Keys.Start; start != "" && display.IsText([]byte(start)) { // see Import.Prune
+
+	// Import.Prune must know of which prefix the file has all keys without a lease.
+	isWhole := e.Keys == revert.WithPrefix("")
+	if start := e.Keys.Start; e.Keys == revert.WithPrefix(start) && display.IsText([]byte(start)) {
+		isWhole = true
 		quoted, _ := json.Marshal(start) // it cannot fail for a string
 		fmt.Fprintf(out, `"prefix": %s, `, quoted)
 	}
@@ -72,6 +76,7 @@ func (e Export) WriteKeys(w io.Writer, read func(func(*mvccpb.KeyValue) error) e
 		switch {
 		case e.Omit != nil && e.Omit(kv):
 			done.Omitted++
+			isWhole = isWhole && kv.Lease != 0
 		case kv.Lease != 0 && !e.Leased:
 			done.Leased++
 		default:
@@ -88,7 +93,11 @@ func (e Export) WriteKeys(w io.Writer, read func(func(*mvccpb.KeyValue) error) e
 	if done.Keys > 0 { // the last record has no line end yet
 		fmt.Fprintln(out)
 	}
-	fmt.Fprintln(out, "]}")
+	if isWhole {
+		fmt.Fprintln(out, "]}")
+	} else {
+		fmt.Fprintln(out, `], "incomplete": "it is not for --prune"}`)
+	}
 	return done, out.Flush()
 }
 

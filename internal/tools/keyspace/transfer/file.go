@@ -32,8 +32,9 @@ type fileReader struct {
 
 // origin is what a file tells about the cluster from which it comes.
 type origin struct {
-	prefixes []string // the prefix of each export that names one
-	revision int64    // the highest one in the file, 0 if it has none
+	prefixes     []string // the prefix of each complete export that names one
+	isIncomplete bool     // an export says that it lacks keys
+	revision     int64    // the highest one in the file, 0 if it has none
 }
 
 // addRevision notes a revision of the file. It ignores a text that is no number.
@@ -110,7 +111,8 @@ func (r *fileReader) readList(res *response) error {
 // a response of etcd, or a single record.
 func (r *fileReader) readTopObject() error {
 	line, record := r.line, fields{}
-	isExport, res := false, response{line: line}
+	isExport, res, earlier := false, response{line: line}, len(r.prefixes)
+	isIncomplete := false
 	err := r.readFields(func(name string) (err error) {
 		switch name {
 		case "dolmen_export":
@@ -122,6 +124,10 @@ func (r *fileReader) readTopObject() error {
 		case "prefix":
 			prefix, err := r.readString("the prefix as a text in quotes")
 			r.prefixes = append(r.prefixes, prefix)
+			return err
+		case "incomplete":
+			isIncomplete = true
+			_, err = r.readString("a text in quotes")
 			return err
 		case "keys":
 			isExport = true
@@ -135,6 +141,9 @@ func (r *fileReader) readTopObject() error {
 		return err
 	}
 
+	if isIncomplete {
+		r.prefixes, r.isIncomplete = r.prefixes[:earlier], true
+	}
 	if res.isWhole {
 		if err := r.endResponse(res); err != nil {
 			return err

@@ -139,6 +139,8 @@ func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step)
 	covers := func(prefix string) bool { return strings.HasPrefix(i.Prefix, prefix) }
 	switch {
 	case err != nil || !i.Prune:
+	case from.isIncomplete && !slices.ContainsFunc(exported, covers):
+		err = ErrIncompleteExport
 	case len(exported) > 0 && !slices.ContainsFunc(exported, covers) && hasKeys:
 		err = fmt.Errorf("%w, %.200q, so all other keys with --prefix would be deleted", ErrPartialExport, exported[0])
 	case !hasKeys:
@@ -151,6 +153,10 @@ func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step)
 
 // ErrPartialExport refuses to prune more than an export has covered.
 var ErrPartialExport = errors.New("the file is the export of a narrower prefix")
+
+// ErrIncompleteExport refuses to prune by an export that has left keys out.
+var ErrIncompleteExport = errors.New("the export has only single keys, or has left out secret values, so --prune " +
+	"would delete the others; leave out --prune, or export the whole prefix with its secrets")
 
 // ErrNothingToKeep refuses to prune a prefix of which the file has no key. It is probably the wrong
 // file, or the export of a misspelled prefix.
