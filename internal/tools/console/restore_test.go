@@ -127,7 +127,8 @@ func TestImportTakesPrefixOfFile(t *testing.T) {
 	endpoint, c := newCluster(t)
 	b := startConsole(t, "--endpoints="+endpoint)
 	b.open("")
-	const file = `{"dolmen_export": 1, "prefix": "/prod/", "keys": [{"key": "/prod/app/a", "value": "v"}]}`
+	const file = `{"dolmen_export": 1, "prefix": "/prod/", "incomplete": "it lacks secrets",
+"keys": [{"key": "/prod/app/a", "value": "v"}]}`
 
 	for folder, want := range map[string]string{
 		"/": "/prod/app/a", "/prod/app/": "/prod/app/a", "/prod/copy/": "/prod/copy/app/a",

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 )
 
@@ -33,6 +34,7 @@ type fileReader struct {
 // origin is what a file tells about the cluster from which it comes.
 type origin struct {
 	prefixes     []string // the prefix of each complete export that names one
+	partPrefixes []string // the same for exports that lack keys
 	isIncomplete bool     // an export says that it lacks keys
 	revision     int64    // the highest one in the file, 0 if it has none
 }
@@ -60,12 +62,13 @@ func readFile(file io.Reader, lines keyLines, fn func(entry) error) (origin, err
 // means. That is the folder, unless the file is the export of one prefix and has no key there.
 func ChoosePrefix(file io.Reader, folder string) string {
 	errInFolder := errors.New("the file has a key in the folder")
-	exported, err := readFile(file, keyLines{}, func(e entry) error {
+	from, err := readFile(file, keyLines{}, func(e entry) error {
 		if bytes.HasPrefix(e.Key, []byte(folder)) {
 			return errInFolder
 		}
 		return nil
 	})
+	exported := slices.Concat(from.prefixes, from.partPrefixes)
 	if err != nil || len(exported) != 1 { // the import reports a mistake in the file
 		return folder
 	}
@@ -142,6 +145,7 @@ func (r *fileReader) readTopObject() error {
 	}
 
 	if isIncomplete {
+		r.partPrefixes = append(r.partPrefixes, r.prefixes[earlier:]...)
 		r.prefixes, r.isIncomplete = r.prefixes[:earlier], true
 	}
 	if res.isWhole {
