@@ -45,6 +45,8 @@ func DescribeChange(now, target *mvccpb.KeyValue) (c Change, ok bool) {
 		}
 
 		switch n.resource {
+		case namespaces: // it must follow its contents, even if its owner comes earlier
+			c.needs = nil
 		case volumes: // Kubernetes reclaims a volume whose claim is missing
 			v, _ := readFields[volume](kv.Value)
 			c.needs = append(c.needs, v.Spec.ClaimRef.UID)

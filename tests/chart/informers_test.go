@@ -59,24 +59,17 @@ func (s *shop) startInformer() cache.Store {
 }
 
 // TestUndeleteInformers: each of four informers has all of 1,500 objects after their undo or
-// import. A third of the objects have owners, 50 to each.
+// import.
 func TestUndeleteInformers(t *testing.T) {
-	const objects, owned, perOwner, writers = 1500, 500, 50, 10
+	const objects, writers = 1500, 10
 	const folder = "/registry/configmaps/default/"
 	s := startBareShop(t)
 
-	var owners []meta.OwnerReference
-	for i := range owned / perOwner {
-		owners = append(owners, s.add(fmt.Sprint("configmaps/owner-", i), object{}))
-	}
 	var adding sync.WaitGroup
 	for first := range writers {
 		adding.Go(func() {
-			for i := len(owners) + first; i < objects; i += writers {
+			for i := first; i < objects; i += writers {
 				metadata := object{"name": fmt.Sprint("object-", i)}
-				if i < owned {
-					metadata["ownerReferences"] = owners[i/perOwner:][:1]
-				}
 				body := object{"metadata": metadata, "data": object{"text": fmt.Sprintf("%4000d", i)}}
 				assert.NoError(t, s.call(http.MethodPost, s.path("configmaps"), body, nil))
 			}

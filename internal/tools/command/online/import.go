@@ -299,12 +299,7 @@ func (c *importCall) printResult(preview transfer.Preview, r revert.Result) erro
 		}
 		text = fmt.Sprintf("Wrote %s, the last at revision %d. To take that back, type:\n  %s\n",
 			done, r.Revision, c.access.CommandLine(undo, c.flags))
-		// Each transaction of the import has raised the revision by one. Any further revisions
-		// since r.Previous, the one before the import, are from other clients.
-		if r.Revision-r.Previous > int64(r.Transactions) {
-			text += "Other clients have written between these revisions. That command also takes back their changes " +
-				"below the prefix, so read its list.\n"
-		}
+		text += warnOfOthers(r)
 		if preview.Lowered > 0 {
 			text += fmt.Sprintf(loweredWarning, preview.Lowered)
 		}

@@ -156,7 +156,7 @@ func TestPast(t *testing.T) {
 	require.Contains(t, out, "4 created, 0 changed, 0 deleted\n\nApply these changes to the cluster at ")
 	out, _ = run("y\n", command.StatusOK, "undo", "--prefix", "app/", "--to", "6")
 	require.Contains(t, out,
-		"Restored 4 and deleted 0 keys at revision 8.\nTo take that back, repeat the command with --changed-between 7,8 instead of --to.\n")
+		"Restored 4 and deleted 0 keys in 3 transactions, the last at revision 10.\nTo take that back, repeat the command with --changed-between 7,10 instead of --to.\n")
 	out, errs = run("", command.StatusOK, "undo", "--prefix", "app/", "--to", "6", "--yes", "--json")
 	require.JSONEq(t, `{"restored":0,"deleted":0,"skipped":0,"transactions":0}`, out)
 	require.True(t, strings.HasSuffix(errs, "There is nothing to write.\n"), "the keys exist: %s", errs)
@@ -165,7 +165,7 @@ func TestPast(t *testing.T) {
 	require.NoError(t, err)
 	for args, want := range map[string]string{
 		"diff app/config --from 4": "Error: revision 4 has been compacted; the cluster has its history from revision 5 on\nIf the cluster has a continuous backup, add its target",
-		"undo app/config --to 99":  "Error: --to: revision 99 does not exist yet; the current one is 8",
+		"undo app/config --to 99":  "Error: --to: revision 99 does not exist yet; the current one is 10",
 	} {
 		_, errs := run("", command.StatusFailed, strings.Fields(args)...)
 		require.Contains(t, errs, want, args)
@@ -180,9 +180,9 @@ func TestPast(t *testing.T) {
 		_, err := client.Do(t.Context(), op)
 		require.NoError(t, err)
 	}
-	out, _ = run("", command.StatusOK, "undo", "--prefix", "app/", "--to", "8", "--deleted-only", "--yes")
-	require.Equal(t, "Back to revision 8:\n+ app/crd  66 B  Crontab daily\n1 created, 0 changed, 0 deleted\n"+
-		"Restored 1 and deleted 0 keys at revision 12.\nTo take that back, repeat the command with --changed-between 11,12 instead of --to and --deleted-only.\n", out)
+	out, _ = run("", command.StatusOK, "undo", "--prefix", "app/", "--to", "10", "--deleted-only", "--yes")
+	require.Equal(t, "Back to revision 10:\n+ app/crd  66 B  Crontab daily\n1 created, 0 changed, 0 deleted\n"+
+		"Restored 1 and deleted 0 keys at revision 14.\nTo take that back, repeat the command with --changed-between 13,14 instead of --to and --deleted-only.\n", out)
 }
 
 // lateAnswer is a confirmation that is called before it is read.

@@ -27,3 +27,12 @@ func adviseOnRest(err error) string {
 	}
 	return unknown + "To write the rest, repeat the command"
 }
+
+// warnOfOthers returns a line that follows the command which takes r back, or "" if none is needed.
+func warnOfOthers(r revert.Result) string {
+	if !r.HasOthersBetween() {
+		return ""
+	}
+	return "Other clients have written between these revisions. That command also takes back their changes " +
+		"below the prefix, so read its list.\n"
+}

@@ -386,6 +386,10 @@ func (f *undoFlags) write(ctx context.Context, u *revert.Undo, goal undoGoal) er
 		fmt.Fprintf(f.format.Messages(f.Process), "! %s  skipped: %s\n", quoteKey(s.Key()), s.Skipped)
 	})
 	if err != nil {
+		if result.Transactions > 0 { // the way back of the next run covers only its own writes
+			_ = f.printResult(result) // err matters more
+		}
+
 		// The message ends like "repeat the command with --to 1234". It gives the exact goal,
 		// because a time such as "10m" would mean another revision in the next run.
 		written, advice := countKeys(result.Restored+result.Deleted), adviseOnRest(err)+" with "+goal.flag()
@@ -458,7 +462,7 @@ func (f *undoFlags) printResult(r revert.Result) error {
 		flagsToDrop = append(flagsToDrop, "--deleted-only")
 	}
 	_, err := fmt.Fprintf(f.Stdout,
-		"%s.\nTo take that back, repeat the command with --changed-between %d,%d instead of %s.\n", text, r.Previous,
-		r.Revision, strings.Join(flagsToDrop, " and "))
+		"%s.\nTo take that back, repeat the command with --changed-between %d,%d instead of %s.\n%s", text, r.Previous,
+		r.Revision, strings.Join(flagsToDrop, " and "), warnOfOthers(r))
 	return err
 }

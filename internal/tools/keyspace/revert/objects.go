@@ -44,7 +44,6 @@ func (p *Plan) writeObjects(ctx context.Context, w *stepWriter, wanted stepKinds
 			return o.isHandled[m] || !wanted.include(o.changes[m].IsDeletion)
 		})
 		own := p.newWriter(onSkip)
-		own.isFamily = true
 		err := p.writeFamily(ctx, own, members)
 		for _, m := range members[:own.result.countSteps()] {
 			o.isHandled[m] = true

@@ -78,7 +78,7 @@ func TestObjectsComeInFamiliesAndTurns(t *testing.T) {
 	for _, o := range [][3]string{
 		{"apiextensions.k8s.io/customresourcedefinitions/w.a.io"},
 		{"ipaddresses/10.0.0.1"},
-		{"namespaces/n"},
+		{"namespaces/n", "serviceaccounts/n/a"},
 		{"persistentvolumeclaims/n/0", "statefulsets/n/db"},
 		{"persistentvolumeclaims/n/1", "statefulsets/n/db"},
 		{"persistentvolumes/v", "", `,"spec":{"claimRef":{"uid":"persistentvolumeclaims/n/0"}}`},
@@ -91,7 +91,7 @@ func TestObjectsComeInFamiliesAndTurns(t *testing.T) {
 
 	result, err := newPlan(t, c, all...).Write(t.Context(), mustNotSkip(t))
 	require.NoError(t, err)
-	require.Equal(t, revert.Result{Restored: 12, Transactions: 8, Previous: 1, Revision: 9}, result)
+	require.Equal(t, revert.Result{Restored: 12, Transactions: 7, Previous: 1, Revision: 8}, result)
 
 	revisions := listRevisions(t, c, 1)
 	require.Equal(t, []string{
@@ -102,9 +102,8 @@ func TestObjectsComeInFamiliesAndTurns(t *testing.T) {
 	require.ElementsMatch(t, []string{
 		"ipaddresses/10.0.0.1 services/specs/n/web",
 		"statefulsets/n/db persistentvolumeclaims/n/0 persistentvolumeclaims/n/1 persistentvolumes/v",
-		"persistentvolumeclaims/n/1", // a watcher that resumes after the first claim needs this
-	}, revisions[3:6])
-	require.Equal(t, []string{"secrets/n/s", "namespaces/n"}, revisions[6:])
+	}, revisions[3:5])
+	require.Equal(t, []string{"secrets/n/s", "namespaces/n"}, revisions[5:])
 }
 
 // The values exceed the memory of a plan. The way back covers all revisions, and deletes each

@@ -210,6 +210,10 @@ func (r *Result) add(other Result) {
 	r.Skipped += other.Skipped
 }
 
+// HasOthersBetween reports whether other clients have written between the first and the last
+// transaction, each of which has raised the revision by one.
+func (r *Result) HasOthersBetween() bool { return r.Revision-r.Previous > int64(r.Transactions) }
+
 func (r *Result) countSteps() int { return r.Restored + r.Deleted + r.Skipped }
 
 const (
@@ -312,7 +316,6 @@ type stepWriter struct {
 	onSkip func(Step)
 	// withoutLease is Plan.WithoutLease.
 	withoutLease bool
-	isFamily     bool   // the steps are those of a kubernetes.Family
 	pending      []Step // for the next transaction
 	size         int    // the size of the keys and values in pending
 	batchSize    int    // how many steps one transaction has; it shrinks if the cluster accepts fewer operations
@@ -360,10 +363,7 @@ func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 	}
 	if written {
 		w.count(steps, revision)
-		if err != nil || !w.isFamily { // writeAlone can fail after its write
-			return err
-		}
-		return w.announce(ctx, steps, revision)
+		return err // writeAlone can fail after its write
 	}
 
 	// Nothing was written. Only these three causes can be traced to single steps.
@@ -397,15 +397,6 @@ func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 		w.skip(step, TooLarge)
 	}
 	return nil
-}
-
-// announce calls Client.Announce for the steps of a transaction.
-func (w *stepWriter) announce(ctx context.Context, steps []Step, revision int64) error {
-	var family []*mvccpb.KeyValue
-	for _, s := range steps {
-		family = append(family, s.After)
-	}
-	return w.client.Announce(ctx, family, revision, func(revision int64) { w.count(nil, revision) })
 }
 
 // writeTogether writes steps in one transaction. written is false if one of the keys has changed

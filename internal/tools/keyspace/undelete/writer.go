@@ -8,7 +8,6 @@ import (
 	"sync"
 	"time"
 
-	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
@@ -165,7 +164,7 @@ func (w *writer) commit(ctx context.Context, writes []kubernetes.Write) error {
 		}
 		if res.Txn().Succeeded {
 			w.count(writes, res.Txn().Header.Revision)
-			return w.announce(ctx, writes, res.Txn().Header.Revision)
+			return nil
 		}
 		failed = conditions
 	}
@@ -205,17 +204,6 @@ func (w *writer) mergeBitmaps(
 		puts = append(puts, clientv3.OpPut(key, string(bitmap.Value)))
 	}
 	return revisions, puts, nil
-}
-
-// announce calls revert.Client.Announce for the writes of a transaction.
-func (w *writer) announce(ctx context.Context, writes []kubernetes.Write, revision int64) error {
-	var family []*mvccpb.KeyValue
-	for _, write := range writes {
-		for _, put := range write.Puts {
-			family = append(family, &mvccpb.KeyValue{Key: []byte(put.Key), Value: put.Value})
-		}
-	}
-	return w.client.Announce(ctx, family, revision, func(revision int64) { w.count(nil, revision) })
 }
 
 func (w *writer) count(writes []kubernetes.Write, revision int64) {
