@@ -224,7 +224,10 @@ func (k *KeyIndexWriter) write(ctx context.Context) {
 // up to date, and have no meaning after an error.
 func (k *KeyIndexWriter) writeTo(ctx context.Context, path string, v *state.View) (revision, size int64, err error) {
 	if v.KV.CurrentRevision() == k.fileRevision() {
-		return 0, 0, nil
+		if v.KV.IsDamaged() { // a transaction without a revision may have compared the damaged value
+			err = k.applier.Engine.Flush()
+		}
+		return 0, 0, err
 	}
 
 	writeIndex := func(w io.Writer) error {

@@ -23,6 +23,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/pebble"
+	"github.com/dolmen-io/dolmen/internal/internal/testkit/enginetest"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
@@ -202,4 +203,10 @@ func TestKeyIndexOfADamagedEngine(t *testing.T) {
 	require.EqualValues(t, 3, x.keeper.savedRevision, "the file outlasts this compaction")
 	x.keeper.prepareFor(compactTo(4))
 	require.EqualValues(t, 4, x.keeper.savedRevision)
+
+	// A transaction that has only compared a value commits no revision.
+	enginetest.Put(t, x.eng, "~applied", "later")
+	x.keeper.Write()
+	_, err := x.eng.GetDurable([]byte("~applied"))
+	require.NoError(t, err)
 }

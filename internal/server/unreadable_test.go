@@ -172,7 +172,7 @@ func TestDamagedVoterOfThree(t *testing.T) {
 	ctx, client := t.Context(), f.connect(at)
 	f.eventually(func() bool {
 		f.members[f.leader()].cons.TransferLeader(f.members[at].id.Member)
-		return f.leader() == at && f.members[at].serving.forwarder.KnowsUndamagedMember()
+		return f.leader() == at
 	}, "the damaged member leads")
 
 	t.Log("another member answers the reads")

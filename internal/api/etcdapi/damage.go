@@ -17,7 +17,7 @@ import (
 
 var errUnreadable = status.Error(codes.DataLoss, request.ErrUnreadable.Error())
 
-// errReadElsewhere replaces errUnreadable in a stream. Its code makes clients resume at another member.
+// errReadElsewhere replaces errUnreadable. Its code makes clients turn to another member.
 var errReadElsewhere = status.Error(codes.Unavailable,
 	"dolmen: a value is damaged on this member's disk; use another member")
 
@@ -32,7 +32,7 @@ func readsKeys(req any) bool {
 func (s *Services) forwardUnreadable(ctx context.Context, method string, req any) (any, error) {
 	switch res, err := s.forward(ctx, method, req.(proto.Message)); {
 	case errors.Is(err, request.ErrNotForwarded):
-		return nil, errUnreadable
+		return nil, s.toRetriedStatus(errUnreadable)
 	case err != nil:
 		return nil, toStatus(err)
 	default:
@@ -40,10 +40,10 @@ func (s *Services) forwardUnreadable(ctx context.Context, method string, req any
 	}
 }
 
-// toStreamStatus is toStatus for a stream that a client can resume at another member.
-func (s *Services) toStreamStatus(err error) error {
+// toRetriedStatus is toStatus for a read or a stream, which a client can repeat at another member.
+func (s *Services) toRetriedStatus(err error) error {
 	err = toStatus(err)
-	if f := s.options.Forwarder; f != nil && errors.Is(err, errUnreadable) && f.KnowsUndamagedMember() {
+	if f := s.options.Forwarder; f != nil && errors.Is(err, errUnreadable) && f.MayHaveUndamagedVoter() {
 		return errReadElsewhere
 	}
 	return err

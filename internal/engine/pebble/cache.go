@@ -28,6 +28,8 @@ type blockCache struct {
 	// memTableBytes is the room for usualMemTables, which Pebble charges to the cache.
 	memTableBytes int64
 
+	forgetting sync.Once
+
 	mu struct {
 		sync.Mutex
 		release func() // ends the reservation
@@ -51,6 +53,12 @@ func (c *blockCache) fit(size, indexBytes int64) {
 	defer c.mu.Unlock()
 	c.mu.release()
 	c.mu.release = c.cache.Reserve(int(max(c.cache.MaxSize()-needed, indexBytes)))
+}
+
+// forgetOnce evicts all blocks, if it has not done so before. The copy of a damaged block would
+// make its values seem readable, although the next start cannot read them.
+func (c *blockCache) forgetOnce() {
+	c.forgetting.Do(func() { c.cache.Reserve(int(c.cache.MaxSize()))() })
 }
 
 // tablesSize returns the bytes of all tables. It does not use DB.Metrics, which waits for ever if a

@@ -88,6 +88,24 @@ func TestDamageFailsOnlyItsRead(t *testing.T) {
 	}
 }
 
+func TestCacheHidesNoKnownDamage(t *testing.T) {
+	dir, table := newFilledDirectory(t)
+	var record damageRecord
+	e, err := pebble.Open(dir, record.asMember())
+	require.NoError(t, err)
+	_, err = e.Get([]byte("0 large"))
+	require.NoError(t, err)
+
+	enginetest.FlipBit(t, table, 1<<19)
+	_, err = e.Get([]byte("0 large"))
+	require.NoError(t, err, "the block is in the cache")
+
+	record.ReportDamageIn(dir, engine.ErrCorrupt) // as the scrub does
+	_, err = e.Get([]byte("0 large"))
+	require.ErrorIs(t, err, engine.ErrCorrupt)
+	require.NoError(t, e.Close())
+}
+
 func TestTableThatIsCutWhileInUse(t *testing.T) {
 	dir, table := newFilledDirectory(t)
 	var record damageRecord

@@ -157,9 +157,6 @@ type target struct {
 	age      int
 }
 
-// isUndamaged reports whether the target knows of no damage to its engine.
-func (t target) isUndamaged() bool { return t.progress.Faults&membership.Damaged == 0 }
-
 // hearsLeader reports whether the target has answered in the last round that it hears a leader.
 func (t target) hearsLeader() bool { return t.age == 0 && t.progress.KnowsLeader }
 
@@ -391,9 +388,13 @@ func (f *Forwarder) IsForwarding() bool {
 	return len(v.targets) > 0 && f.isTroubled(v)
 }
 
-// KnowsUndamagedMember reports whether another member serves calls, and knows of no damage.
-func (f *Forwarder) KnowsUndamagedMember() bool {
-	return slices.ContainsFunc(f.view.Load().targets, target.isUndamaged)
+// MayHaveUndamagedVoter reports whether there is another voter that is not known to be damaged. It
+// may be starting, or may not have been asked yet.
+func (f *Forwarder) MayHaveUndamagedVoter() bool {
+	st := f.cfg.Consensus.Status()
+	return slices.ContainsFunc(st.Voters, func(id uint64) bool {
+		return id != st.ID && f.FaultsOf(id)&membership.Damaged == 0
+	})
 }
 
 // IsCutFromLeader reports whether this member forwards calls, and hears no leader. Otherwise it can

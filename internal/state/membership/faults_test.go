@@ -38,7 +38,8 @@ func TestFaultTable(t *testing.T) {
 		{AuditBlocks, ".....C."},
 		{CannotRenew, ".....C."}, // ......
 		{OverQuota, ".K....."},
-		{Damaged, "QKL...G"},
+		{Damaged, "QKL.S.G"},
+		{DamagedLog, "QK....."},
 	}
 	require.Len(t, faultTable, len(rows))
 	for bit, row := range rows {
