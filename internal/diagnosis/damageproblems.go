@@ -132,25 +132,29 @@ func explainDamage(c *Cluster, m *Member) Text {
 
 // explainLoss completes the text for damage that no member can repair. lead says why.
 func explainLoss(t *Text, m *Member, lead string) {
-	const rebuild = "save a snapshot, and restore it into an empty directory"
-	lost := m.repair().Lost
+	const rebuild = "save a snapshot, and restore it into an empty directory. " +
+		"Keep the member running until then, because it may not start again"
+	lost, lastFull := m.repair().Lost, m.Metrics.Value("dolmen_backup_last_full_timestamp_seconds")
 	t.Severity, t.reason = Critical, cmp.Or(describeLost(lost), t.reason)
 
 	switch {
 	case m.Repair != nil: // it cannot start
 		t.Advice = lead + "Restore a backup"
-	case m.Metrics.Value("dolmen_backup_last_full_timestamp_seconds") > 0 && (lost == nil || lost.Keys > 0):
+	case lastFull > 0 && (lost == nil || lost.Keys > 0):
 		t.Advice = lead + "The continuous backup has the values. Stop the clients, wait until the backup has no lag, " +
 			"and restore it into an empty directory"
 	case lost == nil:
 		t.Advice = lead + "It serves all values that it can read, and is looking for the others. Run this again soon"
+	case lost.Keys > 0 && lastFull == 0: // as after a start, or while the target cannot be reached
+		t.Advice = lead + "If the continuous backup has a full snapshot, restore it. " +
+			"Only otherwise overwrite or delete the keys whose values are lost, compact, " + rebuild
 	case lost.Keys > 0:
 		t.Advice = lead + "Overwrite or delete the keys whose values are lost. Then compact, " + rebuild
 	case lost.OldVersions > 0:
 		t.Advice, t.Command = lead+"Compact with this command. Then "+rebuild, "{ctl} compaction {revision}"
 	default:
 		t.Advice = lead + "To get rid of the damaged file, stop the clients, " + rebuild
-		t.Command = "{ctl} snapshot save rescued.db"
+		t.Command = "{ctl} snapshot save rescued-" + timestamp + ".db"
 	}
 }
 

@@ -158,6 +158,10 @@ func dataMishaps() []change {
 			lose(protocol.LostValues{Keys: 2, Names: []string{"/a"}})(m)
 			m.set("dolmen_backup_last_full_timestamp_seconds", 1)
 		}},
+		{"damaged, lost keys with an unread backup", func(m *actor) {
+			lose(protocol.LostValues{Keys: 2, Names: []string{"/a"}})(m)
+			m.set("dolmen_backup_last_full_timestamp_seconds", 0)
+		}},
 		{"damaged, lost versions", lose(protocol.LostValues{OldVersions: 1})},
 		{"damaged, nothing lost", lose(protocol.LostValues{})},
 		{"damaged log", func(m *actor) { m.Page.Faults = membership.DamagedLog }},

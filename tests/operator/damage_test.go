@@ -163,8 +163,8 @@ func (o *operator) damageSoleMember() {
 	o.awaitAdvice(regexp.QuoteMeta(key))
 	o.must(m, "dolmen ctl del "+key)
 	o.must(m, withPassword(o.awaitAdvice(` compaction `)))
-	point := backupPoint{file: "rescued.db", revision: o.ledger.newest()}
-	o.must(m, withPassword(o.awaitAdvice(`snapshot save rescued\.db`)))
+	point := backupPoint{file: "$(ls rescued-*.db | tail -1)", revision: o.ledger.newest()}
+	o.must(m, withPassword(o.awaitAdvice(`snapshot save rescued`)))
 	o.expectLine(m, auditedDownload)
 	o.restoreAll(point)
 }

@@ -200,7 +200,7 @@ func testSoleMember(t *testing.T, seed uint64) {
 	c.Restart(0)
 	t.Chdir(filepath.Dir(snapshot))
 	followAdvice(t, sole, "compaction")
-	followAdvice(t, sole, "snapshot save rescued.db")
+	followAdvice(t, sole, "snapshot save rescued")
 
 	restored := filepath.Join(t.TempDir(), "data")
 	out, err = runCommand(t, "snapshot", "restore", snapshot, "--data-dir="+restored)
@@ -216,7 +216,8 @@ func followAdvice(t *testing.T, m *harness.Server, words string) {
 	out, _ := runCommand(t, "status", "--endpoints="+m.URL()) // it fails, as before
 	command := regexp.MustCompile(`dolmen (ctl .*` + words + `.*)`).FindStringSubmatch(out)
 	require.NotNil(t, command, out)
-	out, err := runCommand(t, strings.Fields(command[1])...)
+	undated := regexp.MustCompile(`-\$\(date .*\)`).ReplaceAllString(command[1], "") // no shell runs it
+	out, err := runCommand(t, strings.Fields(undated)...)
 	require.NoError(t, err, out)
 }
 
