@@ -376,7 +376,7 @@ func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key s
 		body.HasTimes, body.HasUsers = body.HasTimes || !row.Time.IsZero(), body.HasUsers || row.User != ""
 		row.Address = r.address("key", "key", key, "revision", formatNumber(row.readAt))
 		if !r.isStale {
-			row.Since = r.addressOf(compared, "changed", "since", formatNumber(row.readAt))
+			row.Since = r.addressOf(compared, "changed", "since", formatNumber(row.Revision))
 		}
 		if row.IsHidden {
 			body.Reveal = r.address("versions", "key", key, "at", r.query.Get("at"), "deleted", r.query.Get("deleted"),

@@ -38,6 +38,21 @@ func TestSinceHere(t *testing.T) {
 	requireState(versions)
 }
 
+// TestSinceCompactedVersion: the link of a version that is older than the history hides no change.
+func TestSinceCompactedVersion(t *testing.T) {
+	endpoint, c := newCluster(t)
+	for _, key := range []string{"/a/old", "/a/other", "/a/later"} { // revisions 2 to 4
+		put(t, c, key, "")
+	}
+	_, err := c.Compact(t.Context(), 3)
+	require.NoError(t, err)
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+
+	page := b.follow(b.get(http.StatusOK, "versions?key=/a/old"), "Changes since here")
+	require.Equal(t, []string{"created /a/later"}, listPlan(page))
+}
+
 // TestSinceHereWithoutFolder: a user that may read only the key gets the changes of that key.
 func TestSinceHereWithoutFolder(t *testing.T) {
 	members, c := startServing(t, []string{"--console=read"})
