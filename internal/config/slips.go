@@ -79,7 +79,8 @@ func (c *Config) losesValue(d duplicateKey, key string) bool {
 		return o.Value.Set(had) != nil || o.Value.String() != byDefault
 	}
 	isOwn := strings.HasSuffix(o.Usage, " Dolmen only.")
-	return isOwn || d.differsInCase
+	hidesData := o.key == "data-dir" || o.key == "wal-dir" // the member would begin an empty store
+	return isOwn || hidesData || d.differsInCase
 }
 
 // isFormerKey reports whether older versions of etcd had a key that has no option here. Many files

@@ -25,6 +25,7 @@ func TestSlips(t *testing.T) {
 		isRefused  bool // by a start
 	}{
 		"another value":          {"prefix-limits: /a/=1GiB\nprefix-limits: /b/=1GiB", "prefix-limits is given twice", true},
+		"another directory":      {"data-dir: a\ndata-dir: b", "data-dir is given twice", true},
 		"another case":           {"name: a\nName: b", "name is given twice", true},
 		"in JSON":                {`{"backup-keep": "9d", "backup-keep": "1d"}`, "backup-keep is given twice", true},
 		"in a value":             {"prefix-limits: {/a/: 1GiB, /a/: 2GiB}", "/a/ is given twice", true},

@@ -55,6 +55,12 @@ func AddContextFlag(flags *pflag.FlagSet) {
 var errEmptyContext = errors.New(ContextVariable + " is empty, so the command might reach another cluster; " +
 	"give it a name, unset it, or add --endpoints")
 
+// needsNoContext reports whether a command names its cluster by a flag, or uses none.
+func needsNoContext(flags *pflag.FlagSet) bool {
+	hasOnlyKey := flags.Lookup("endpoints") == nil && flags.Changed("cluster-key")
+	return flags.Changed("endpoints") || hasOnlyKey || flags.Changed("check")
+}
+
 // UseContext replaces the endpoints and credentials in p.Environ by those of the context that
 // --context or DOLMEN_CONTEXT names. It does nothing for a command without that flag.
 func (p *Process) UseContext(flags *pflag.FlagSet) error {
@@ -64,7 +70,7 @@ func (p *Process) UseContext(flags *pflag.FlagSet) error {
 		return nil
 	case f.Changed: // an empty value is an error, because it would select the exported cluster
 		name = f.Value.String()
-	case name == "" && slices.Contains(p.Environ, ContextVariable+"=") && !flags.Changed("endpoints"):
+	case name == "" && slices.Contains(p.Environ, ContextVariable+"=") && !needsNoContext(flags):
 		return errEmptyContext
 	case name == "":
 		return nil

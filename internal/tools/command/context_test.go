@@ -25,6 +25,7 @@ func TestUseContext(t *testing.T) {
 		AddContextFlag(flags)
 		flags.String("user", "", "")
 		flags.String("endpoints", "", "")
+		flags.Bool("check", false, "")
 		require.NoError(t, flags.Parse(args))
 		p := &Process{Environ: []string{"HOME=" + home, "ETCDCTL_WRITE_OUT=json", "DOLMEN_CONTEXT=" + variable,
 			"ETCDCTL_ENDPOINTS=other", "ETCDCTL_USER=root:x", "ETCD_CLUSTER_KEY=k", "ETCDCTL_DISCOVERY_SRV=d"}}
@@ -54,6 +55,11 @@ func TestUseContext(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, getsIt, Getenv(got, "ETCDCTL_PASSWORD") != "", user)
 		}
+	})
+
+	t.Run("a check of files needs none", func(t *testing.T) {
+		_, err := use("", "--check")
+		require.NoError(t, err)
 	})
 
 	t.Run("a slip selects no cluster", func(t *testing.T) {
