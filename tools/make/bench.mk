@@ -21,8 +21,8 @@ KUBE_APISERVER ?= bin/programs/kubernetes/bin/kube-apiserver
 # The parts of `make bench-pages`, each with its file in bench/reports.
 PARTS   ?= failover apiserver distance rented costs heap kubernetes burst variants requests engines memory targets latency ordinary steady large restarts scale replicas aging wear
 
-.PHONY: bench bench-large bench-packages bench-console bench-floods bench-growth bench-aging bench-scale bench-small-machines bench-profiles bench-width
-.PHONY: bench-goals bench-apiserver bench-failover bench-distance bench-rented bench-prefixes bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
+.PHONY: bench bench-large bench-packages bench-console bench-aging bench-scale bench-small-machines bench-profiles bench-width
+.PHONY: bench-goals bench-apiserver bench-failover bench-distance bench-rented bench-standby bench-programs bench-before bench-pages performance-page console-picture pgo
 
 # DOLMEN_BINARY is measured instead of a new build, and ROCKSDB_BINARY and ETCD_BINARY likewise.
 BENCH_DOLMEN = $(abspath $(or $(DOLMEN_BINARY),$(OUT)/bench-dolmen))
@@ -74,15 +74,9 @@ bench-packages: ## every benchmark of the packages once, with allocations
 bench-console: build ## the times of the console's pages with a million keys, and whether a busy console holds up other clients; 10 minutes
 	cd bench && $(GO) run ./console -dolmen "$(abspath $(OUT))/dolmen" $(ARGS)
 
-bench-floods: ## whether a client that asks for far too much holds up others; half a minute
-	cd bench && $(GO) run ./floods
-
 bench-width: bench-programs ## the CPU time and memory of every call through every interface, in turns with etcd, worst first; about 15 minutes; ARGS="-rows JSON" runs some
 	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-width" ./width
 	$(OUT)/bench-width $(BENCH_PROGRAMS) -json $(or $(JSON),$(OUT)/bench-width.json) $(ARGS)
-
-bench-prefixes: ## the share of --prefix-limits in a put, and whether one of 1,000 tenants that floods holds up the others; 2 minutes
-	cd bench && $(GO) run ./prefixes $(ARGS)
 
 bench-failover: ## the pause and the failed writes when the leader is killed or frozen, in turns with etcd; 4 minutes; ARGS="-kills 9" takes fewer rounds
 	cd tests && $(GO) test -timeout 30m -run '^$$' -bench . -benchtime 1x ./failover -args $(ARGS)
@@ -110,9 +104,6 @@ bench-aging: bench-programs ## the costs beside a large store, a busy key and an
 
 bench-scale: bench-programs ## the costs of many members and cores, read replicas, large leases and large values, in turns with etcd; about 35 minutes and 13 GB of disk; ARGS=-parts=lease runs one
 	$(SCALE_BENCH) -json $(or $(JSON),$(OUT)/bench-scale.json) $(ARGS)
-
-bench-growth: bench-aging ## that, and what ten times as much of everything costs, at a twentieth of the whole size; about 11 minutes
-	cd bench && $(GO) run ./growth -json "$(abspath $(OUT))/bench-growth.json" -engines pebble -rounds 1 -scale 0.05 -idle 2s
 
 bench-small-machines: ## puts on disks that sync slowly, and requests on one CPU; about 5 minutes
 	@$(MAKE) bench JSON=$(OUT)/bench-disks.json ARGS="-scenarios put-sync-1ms,put-sync-5ms,put-sync-20ms -streams 8"
