@@ -322,7 +322,7 @@ func TestCtlCompletes(t *testing.T) {
 	require.Contains(t, v.Out.String(), "grant\tCreates leases\n")
 }
 
-// TestCtlForms: etcdctl's commands and our own take --json, before the command or after it, and a
+// TestCtlForms: etcdctl's commands take --json, before the command or after it, and a
 // list of endpoints as people write one.
 func TestCtlForms(t *testing.T) {
 	endpoint := embedtest.Start(t).Endpoints()[0]
@@ -331,7 +331,6 @@ func TestCtlForms(t *testing.T) {
 		{"ctl put a b --json", `{"header":{`},
 		{"ctl --json get a", `"kvs":[{"key":"YQ=="`},
 		{"ctl get a", "a\nb\n"},
-		{"ctl cluster seal --yes --json", `{"sealed":true}`},
 	} {
 		out, errs, status := runProgram("", strings.Fields(tc.args)...)
 		require.Zero(t, status, errs)

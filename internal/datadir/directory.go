@@ -42,8 +42,8 @@ var (
 	// ErrRunning says that a member has the data directory open.
 	ErrRunning = errors.New("a member is running on the data directory; stop it first")
 
-	// ErrSealed says that the directory cannot be given back to etcd after
-	// "dolmen ctl cluster seal".
+	// ErrSealed says that the directory cannot be given back to etcd, because its cluster has
+	// excluded members of etcd.
 	ErrSealed = errors.New("the cluster is sealed")
 )
 

@@ -377,7 +377,7 @@ func (e *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err er
 	if err != nil {
 		return nil, err
 	}
-	if table.CurrentView().Sealed() { // "dolmen ctl cluster seal" has excluded members of etcd
+	if table.CurrentView().Sealed() {
 		return nil, errStaysSealed
 	}
 

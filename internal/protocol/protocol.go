@@ -6,8 +6,6 @@
 // telemetry. What only members say to each other is in the package peers.
 package protocol
 
-import pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 // LiveViewField is in the metadata of the watch stream of a console's live view. Its responses may
 // be delayed briefly.
 const LiveViewField = "dolmen-console-view"
@@ -26,9 +24,3 @@ const (
 // UnrevokeField is in the metadata of a RoleDelete that is meant to lift a revocation. Members
 // refuse to delete the role of a revocation without it.
 const UnrevokeField = "dolmen-unrevoke"
-
-// SealAction is an action of a DowngradeRequest that only Dolmen has. It seals the cluster: from
-// then on no member can run etcd, and the members may send each other messages that etcd cannot
-// read. This cannot be undone. The request fails with FailedPrecondition while a member runs etcd
-// or does not answer.
-const SealAction pb.DowngradeRequest_DowngradeAction = 100

@@ -294,7 +294,7 @@ func (s *State) applyCluster(req *pb.InternalRaftRequest) (request.Result, error
 			d := membership.Downgrade{Enabled: true, TargetVersion: set.GetVer()}
 			return res, markFatal(s.members.SetDowngrade(&s.batch, d))
 		case set.GetVer() == membership.SealMark:
-			// Sealing the cluster has no request of its own. The log has it as the end of a
+			// Releases up to 1.6 seal a cluster on request. The log has that as the end of a
 			// downgrade, with SealMark in the place of the version.
 			s.members.Seal(&s.batch)
 			return res, nil

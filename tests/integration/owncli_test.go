@@ -65,7 +65,6 @@ func TestOwnCtlExplainsAndRefuses(t *testing.T) {
 		"check datascale", "downgrade", "downgrade validate", "downgrade enable", "downgrade cancel",
 	}
 	own := regexp.MustCompile(`dolmen ctl`)
-	more := regexp.MustCompile(`(?m)^  cluster +Cluster related commands that etcd does not have\n`)
 	named := linkAs(t, "etcdctl")
 	compare := func(env []string, args ...string) {
 		t.Helper()
@@ -74,7 +73,6 @@ func TestOwnCtlExplainsAndRefuses(t *testing.T) {
 			t.Errorf("%v %v\netcdctl\n%s\ndolmen called etcdctl\n%s", env, args, want, got)
 		}
 		got := own.ReplaceAllString(runCommand(t, env, dolmen, append([]string{"ctl"}, args...)...), "etcdctl")
-		got = more.ReplaceAllString(got, "")
 		if got != want {
 			t.Errorf("%v %v\netcdctl\n%s\ndolmen ctl\n%s", env, args, want, got)
 		}

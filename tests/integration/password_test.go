@@ -30,7 +30,6 @@ func TestLostPassword(t *testing.T) {
 	}
 	require.Contains(t, o.fails("dolmen ctl get k --user=root:guess "+o.flags), "`dolmen reset-password`")
 	require.Contains(t, o.fails("dolmen ctl get k "+o.flags), "name a user with --user")
-	require.Contains(t, o.fails("dolmen ctl cluster seal --yes "+o.flags), "name a user with --user")
 
 	c.Members[2].Stop()
 	const reset = "echo new | dolmen reset-password --bcrypt-cost=4 --data-dir="

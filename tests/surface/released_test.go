@@ -28,6 +28,7 @@ var accepted = map[string]string{
 	`(?i)high.revisions`:                       "it served only builds before 1.0, which were never published",
 	`flag --grpc-transport: "" was`:            "the flag is still accepted, and has no effect",
 	`^dolmen backup verify: flag --at: "" was`: "without --at, each current timeline is checked; the changelog has the step",
+	`^dolmen ctl cluster\b`:                    "its only command, seal, gave nothing, and blocked the way back to etcd",
 }
 
 // TestReleased finds everything again that users of an earlier version depend on.

@@ -17,7 +17,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
-	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -254,26 +253,15 @@ func TestDowngrade(t *testing.T) {
 	require.False(t, v.Members.Downgrade().Enabled)
 }
 
-// TestSeal: a cluster with an etcd member cannot be sealed, and a sealed cluster does not promote
-// etcd members.
+// TestSeal: a sealed cluster does not promote etcd members.
 func TestSeal(t *testing.T) {
 	f := newFixture(t)
 	f.bootstrap("self")
-	seal := func() error {
-		return errorOf(pb.NewMaintenanceClient(f.conn).Downgrade(f.ctx,
-			&pb.DowngradeRequest{Action: protocol.SealAction}))
-	}
-	refused := func(err error, text string) {
-		t.Helper()
-		require.Equal(t, codes.FailedPrecondition, status.Code(err))
-		require.Equal(t, text, status.Convert(err).Message())
-	}
+	_, err := f.member.Propose(f.ctx, &pb.InternalRaftRequest{
+		DowngradeInfoSet: &membershippb.DowngradeInfoSetRequest{Ver: membership.SealMark},
+	})
+	require.NoError(t, err)
 	f.operator.foreign = errors.New("member b is a member of etcd")
-	refused(seal(), "the cluster cannot be sealed: member b is a member of etcd")
-	f.operator.foreign = nil
-	require.NoError(t, seal())
-	f.operator.foreign = errors.New("member b is a member of etcd")
-	require.NoError(t, seal(), "it is sealed")
 
 	c := pb.NewClusterClient(f.conn)
 	added, err := c.MemberAdd(f.ctx, &pb.MemberAddRequest{PeerURLs: []string{"http://b:1"}, IsLearner: true})
@@ -281,7 +269,7 @@ func TestSeal(t *testing.T) {
 	id := added.GetMember().GetID()
 	f.operator.matches = map[uint64]uint64{22: 10, id: 10}
 	_, err = c.MemberPromote(f.ctx, &pb.MemberPromoteRequest{ID: id})
-	refused(err, "the cluster is sealed: member b is a member of etcd")
+	requireStatus(t, status.Error(codes.FailedPrecondition, "the cluster is sealed: member b is a member of etcd"), err)
 	f.operator.foreign = nil
 	_, err = c.MemberPromote(f.ctx, &pb.MemberPromoteRequest{ID: id})
 	require.NoError(t, err)

@@ -88,7 +88,7 @@ func (v *View) RemovedIDs() []uint64 { return v.removed }
 // ClusterVersion returns the cluster version as "3.7.0", or "" if it is not decided yet.
 func (v *View) ClusterVersion() string { return v.version }
 
-// Sealed reports whether the operator has sealed the cluster: no etcd member may join it any more.
+// Sealed reports whether the cluster is sealed: no etcd member may join it any more.
 func (v *View) Sealed() bool { return v.sealed }
 
 // Downgrade returns the downgrade in progress.

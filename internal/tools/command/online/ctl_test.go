@@ -80,27 +80,3 @@ func TestProposals(t *testing.T) {
 	_, directive := completeArgs(&cobra.Command{Use: "x"}, nil)
 	require.Equal(t, cobra.ShellCompDirectiveError, directive)
 }
-
-// TestSeal: a cluster is sealed only after a yes, and programs read nothing but the result.
-func TestSeal(t *testing.T) {
-	m, _ := startMember(t)
-	seal := func(answer string, args ...string) (string, error) {
-		c := commandtest.New(t, "dolmen")
-		c.Environ = []string{"ETCDCTL_ENDPOINTS=" + m.Endpoints()[0]}
-		root := ctlRoot(&c.Process, c.NewRootCommand())
-		root.SetArgs(append([]string{"cluster", "seal"}, args...))
-		root.SetIn(strings.NewReader(answer))
-		root.SetOut(&c.Out)
-		root.SetErr(&c.Errs)
-		err := root.Execute()
-		return c.Out.String(), err
-	}
-	_, err := seal("no\n")
-	require.ErrorContains(t, err, "nothing was changed")
-	out, err := seal("y\n")
-	require.NoError(t, err)
-	require.True(t, strings.HasSuffix(out, "The cluster is sealed: etcd members can no longer join\n"), out)
-	out, err = seal("", "--yes", "--json")
-	require.NoError(t, err)
-	require.Equal(t, "{\"sealed\":true}\n", out)
-}
