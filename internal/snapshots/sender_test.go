@@ -12,10 +12,13 @@ import (
 	"testing/iotest"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/membershippb"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
 	"go.uber.org/zap/zaptest/observer"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
@@ -56,10 +59,21 @@ func TestFormatForReceiver(t *testing.T) {
 		return isPacked
 	}
 	require.False(t, isPackedFor(1))
-	program.Dolmen = "1.4.0"
+	program.Dolmen = "1.6.0"
 	require.True(t, isPackedFor(1))
 	require.False(t, isPackedFor(2), "of an unknown member nothing is known")
 	requireNothingExported(t, sender.DataDir)
+
+	seal, err := proto.Marshal(&pb.InternalRaftRequest{
+		DowngradeInfoSet: &membershippb.DowngradeInfoSetRequest{Ver: membership.SealMark},
+	})
+	require.NoError(t, err)
+	_, err = s.Apply([]state.Entry{{Index: 2, Term: 1, Data: seal}})
+	require.NoError(t, err)
+	require.True(t, isPackedFor(1))
+	program.Dolmen = ""
+	_, err = sender.askReceiver(t.Context(), 1)
+	require.ErrorIs(t, err, protocol.ErrRunsEtcd, "a sealed cluster sends etcd nothing")
 }
 
 // requireNothingExported checks that no file for a transfer takes room on the disk.
