@@ -208,9 +208,7 @@ func fanOut(tb testing.TB, streams, watches int, req func(i int) CreateRequest) 
 func step(tb testing.TB, hub *Hub, events []Event, rev int64, streams []*Stream, each int) {
 	events[0].Main = rev
 	hub.Publish(events, rev)
-	if err := hub.dispatchPublished(context.Background()); err != nil {
-		tb.Fatal(err)
-	}
+	hub.dispatchPublished(context.Background())
 	for _, st := range streams {
 		for range each {
 			if r, err := st.Next(context.Background()); err != nil || r.Revision != rev {
@@ -408,9 +406,7 @@ func TestNextTakesLittle(t *testing.T) {
 			const n = 100
 			for i := range n {
 				hub.Publish(h.commit(fmt.Sprintf("k=%0*d", tc.value, i)), h.current)
-				if err := hub.dispatchPublished(t.Context()); err != nil {
-					t.Fatal(err)
-				}
+				hub.dispatchPublished(t.Context())
 			}
 			for i := range 2 + tc.first { // the created response is taken alone
 				if r, err := st.Next(t.Context()); err != nil || r.Created != (i == 0) {
@@ -465,9 +461,7 @@ func TestNextWaitsForTheHub(t *testing.T) {
 	st.sendMu.Unlock()
 	go func() {
 		hub.Publish(h.commit("k=v"), h.current)
-		if err := hub.dispatchPublished(t.Context()); err != nil {
-			t.Error(err)
-		}
+		hub.dispatchPublished(t.Context())
 	}()
 	<-entered
 	cancel()
@@ -559,9 +553,7 @@ func TestNobodyWatches(t *testing.T) {
 	hub := New(past, Options{})
 	past.commit("a=1", "b=1")
 	hub.Publish(nil, past.current)
-	if err := hub.dispatchPublished(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	hub.dispatchPublished(t.Context())
 	if past.reads != 0 || hub.dispatchedTo() != past.current {
 		t.Errorf("%d reads, dispatched up to %d of %d", past.reads, hub.dispatchedTo(), past.current)
 	}

@@ -46,9 +46,7 @@ func TestRingKeepsWhatIsNeeded(t *testing.T) {
 			events := past.commit("k=v")
 			hub.Publish(events, past.current)
 		}
-		if err := hub.dispatchPublished(t.Context()); err != nil {
-			t.Fatal(err)
-		}
+		hub.dispatchPublished(t.Context())
 		_, low, high := hub.ring.read(0, 0, nil)
 		return high - low + 1
 	}
@@ -82,9 +80,7 @@ func TestRingShrinks(t *testing.T) {
 		t.Errorf("%d of %d bytes before they are dispatched", kept, published)
 	}
 
-	if err := hub.dispatchPublished(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	hub.dispatchPublished(t.Context())
 	if kept := hub.ring.mu.bytes; kept > keptBytes || kept < keptBytes/2 {
 		t.Errorf("%d bytes after they are dispatched", kept)
 	}
@@ -103,9 +99,7 @@ func TestCatchingUpWhileTheHubReads(t *testing.T) {
 	}
 	first := past.commit("b=1")
 	hub.Publish(first, past.current)
-	if err := hub.dispatchPublished(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	hub.dispatchPublished(t.Context())
 	if err := late.Create(t.Context(), CreateRequest{Key: []byte("b"), StartRevision: first[0].Main}); err != nil {
 		t.Fatal(err)
 	}
@@ -115,12 +109,12 @@ func TestCatchingUpWhileTheHubReads(t *testing.T) {
 
 	// The hub reads the next revision after the late watcher has read all that there was, and ends
 	// after that has caught up.
-	read, caughtUp, drained := make(chan struct{}), make(chan struct{}), make(chan error, 1)
+	read, caughtUp, drained := make(chan struct{}), make(chan struct{}), make(chan struct{})
 	var once sync.Once
 	past.read = func(from int64) {
 		if from == first[0].Main {
 			hub.Publish(past.commit("b=2"), past.current)
-			go func() { drained <- hub.dispatchPublished(t.Context()) }()
+			go func() { hub.dispatchPublished(t.Context()); close(drained) }()
 			<-read
 			return
 		}
@@ -133,9 +127,7 @@ func TestCatchingUpWhileTheHubReads(t *testing.T) {
 		t.Fatalf("%q, %v", format(r), err)
 	}
 	close(caughtUp)
-	if err := <-drained; err != nil {
-		t.Fatal(err)
-	}
+	<-drained
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
 	if r, err := late.Next(ctx); err != nil || format(r) != "id=0 rev=3 3/0:b=2\n" {

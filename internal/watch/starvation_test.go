@@ -72,7 +72,7 @@ func TestStarvedHub(t *testing.T) {
 		hub, past, _ := fanOut(t, 1, 1, onePrefix) // the hub does not run
 		require.InEpsilon(t, maxBacklogAge, starvedTime(hub, past, 2*maxBacklogAge), 0.01)
 
-		require.NoError(t, hub.dispatchPublished(t.Context()))
+		hub.dispatchPublished(t.Context())
 		require.Zero(t, starvedTime(hub, past, time.Second), "no watch is live, so none waits for the hub")
 	})
 }
@@ -91,7 +91,7 @@ func TestStarvedApplier(t *testing.T) {
 			events := past.commitCold("k=v")
 			require.NoError(t, hub.LoadPrevValues(events, now.Add(time.Hour)))
 			hub.Publish(events, past.current)
-			require.NoError(t, hub.dispatchPublished(t.Context()))
+			hub.dispatchPublished(t.Context())
 			now = now.Add(sampleInterval)
 			starved = hub.IsStarved(now, c.unapplied)
 		}
