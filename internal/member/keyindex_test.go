@@ -23,9 +23,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/pebble"
-	"github.com/dolmen-io/dolmen/internal/internal/testkit/enginetest"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+	"github.com/dolmen-io/dolmen/internal/testkit/enginetest"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowtest"
 )
 
