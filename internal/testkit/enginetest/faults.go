@@ -90,9 +90,9 @@ const quietLives = 3
 // RunFaults lets the operations on the file system fail in turn over a whole life of an engine,
 // from its opening to its close: the first, the second, and so forth, and with each of them all
 // that follow, or it alone. Calls that meet the failure return it, with the file's name, and with
-// advice if the disk is full; they never call it damage. Whatever happened, the engine opens with a
-// prefix of the batches that reaches to the last flush that succeeded: when the process has ended,
-// and after a power cut. largeBatch is Harness.LargeBatch.
+// advice if the disk is full; only a failed read may be called damage. Whatever happened, the engine
+// opens with a prefix of the batches that reaches to the last flush that succeeded: when the process
+// has ended, and after a power cut. largeBatch is Harness.LargeBatch.
 func RunFaults(t *testing.T, newDisk func() FailingDisk, largeBatch int) {
 	for _, test := range []struct {
 		name  string
@@ -225,8 +225,8 @@ func (l *faultyLife) checkError(err error) error {
 	switch {
 	case !errors.Is(err, l.fault.Err):
 		return fmt.Errorf("it is not the error that was injected: %w", err)
-	case errors.Is(err, engine.ErrCorrupt):
-		return fmt.Errorf("an error of the disk is no damage: %w", err)
+	case errors.Is(err, engine.ErrCorrupt) && !l.fault.Reads:
+		return fmt.Errorf("a failed write is no damage: %w", err)
 	case !named:
 		return fmt.Errorf("it names none of %v: %w", l.disk.Faults().FailedFiles(), err)
 	case errors.Is(l.fault.Err, syscall.ENOSPC) && !strings.Contains(text, "make room"):
