@@ -398,8 +398,9 @@ func TestScrubRestartsOnlyIfThatIsSafe(t *testing.T) {
 		f.scrub(0)
 		require.False(t, f.members[0].isDamaged())
 
+		// A read might not notice, because the search for lost values can have cached the sound block.
 		flipBit(t, f.coldTable(0))
-		require.ErrorIs(t, listAll(f.members[0]), engine.ErrCorrupt)
+		f.scrub(0)
 		require.True(t, f.members[0].isDamaged())
 	})
 }
