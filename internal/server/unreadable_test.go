@@ -110,7 +110,8 @@ func TestSoleMemberWithADamagedValue(t *testing.T) {
 	}
 
 	t.Log("writes that depend on the value are refused, even if they are the first to meet the damage")
-	_, err := client.Txn(ctx).If(clientv3.Compare(clientv3.Value(r.key), "=", "")).Then(clientv3.OpDelete(r.key)).Commit()
+	isEmpty := clientv3.Compare(clientv3.Value(r.key), "=", "")
+	_, err := client.Txn(ctx).If(isEmpty).Then(clientv3.OpDelete(r.key)).Commit()
 	requireDataLoss(t, err, request.ErrUnreadable)
 	_, err = client.Txn(ctx).Then(clientv3.OpPut(r.key, "", clientv3.WithIgnoreValue())).Commit()
 	requireDataLoss(t, err, request.ErrUnreadable)

@@ -101,7 +101,9 @@ func (s *IndexedSnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value [
 		return fmt.Errorf("mvcc: scan by the key index: %w", errors.ErrUnsupported)
 	}
 
-	first := sort.Search(len(s.revisions), func(i int) bool { return bytes.Compare(s.revisions[i].engineKey(), lo) >= 0 })
+	first := sort.Search(len(s.revisions), func(i int) bool {
+		return bytes.Compare(s.revisions[i].engineKey(), lo) >= 0
+	})
 	for _, r := range s.revisions[first:] {
 		key := r.engineKey()
 		if bytes.Compare(key, hi) >= 0 {
@@ -174,7 +176,9 @@ func (s *IndexedSnapshot) CheckValues(ctx context.Context) error {
 
 // scanSparingDamage scans the revisions of a range. After damage, it continues with those that the
 // index has for some keys.
-func (v *View) scanSparingDamage(sn engine.Snapshot, in revisionRange, keys span, fn func(key, value []byte) bool) error {
+func (v *View) scanSparingDamage(
+	sn engine.Snapshot, in revisionRange, keys span, fn func(key, value []byte) bool,
+) error {
 	next, end := mainRevisionKey(in.first), mainRevisionKey(in.last+1)
 	wantsMore := true
 	err := sn.Scan(bytes.Clone(next), end, false, func(key, value []byte) bool {

@@ -177,7 +177,8 @@ func TestSnapshotByIndex(t *testing.T) {
 	for isDone := false; !isDone; {
 		mains, err := s.scanByIndex()
 		require.NoError(t, err)
-		require.Equal(t, append([]int64{2, 3, 4, 21, 22}, slices.Repeat([]int64{23}, 15)...), mains, "at each step of the removal")
+		require.Equal(t, append([]int64{2, 3, 4, 21, 22}, slices.Repeat([]int64{23}, 15)...), mains,
+			"at each step of the removal")
 		s.inTurn(func() { isDone = s.RemoveCompacted(3, true).Done })
 	}
 }
