@@ -11,6 +11,7 @@ import (
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
+	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member/operations"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -40,7 +41,7 @@ func changeRejections() []error {
 	return []error{
 		operations.ErrDeclined, request.ErrTooLarge, membership.ErrOvertaken, membership.ErrRemoved,
 		membership.ErrExists, membership.ErrNotFound, membership.ErrPeerURLExists, membership.ErrTooManyLearners,
-		membership.ErrLastVoter,
+		membership.ErrLastVoter, consensus.ErrLeaderChanged,
 	}
 }
 

@@ -1,6 +1,7 @@
 package operations
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -81,6 +83,9 @@ func (o *Operator) ChangeInTurn(ctx context.Context, c membership.Change) ([]mem
 // changeAtLeader has the leader make a change in its turn, and returns all members after it. It
 // repeats the request while the outcome is unknown. That is safe, because a member ID can be added
 // and removed only once.
+//
+// The change was checked while the leader seemed to work. So if that leader has not answered, its
+// successor is asked only to remove it: any other change could now cost the majority.
 func (o *Operator) changeAtLeader(
 	ctx context.Context, c membership.Change, by auth.ForwardedCaller,
 ) ([]membership.Member, error) {
@@ -89,12 +94,23 @@ func (o *Operator) changeAtLeader(
 	ticker := time.NewTicker(member.LeaderPoll)
 	defer ticker.Stop()
 
-	begun, isUnknown := time.Now(), false
+	begun, silentLeader := time.Now(), uint64(0)
 	for {
-		members, err := o.askLeader(ctx, c, by)
+		var members []membership.Member
+		var err error
+		lead, isUnknown := o.Consensus.Status().Lead, silentLeader != 0
+		switch {
+		case !isUnknown, lead == silentLeader, c.ID == silentLeader:
+			members, err = o.askLeader(ctx, c, by)
+		case lead == 0:
+			err = consensus.ErrLeaderChanged
+		default:
+			err = request.ErrTimeoutLeaderFail
+		}
+
 		switch {
 		case errors.Is(err, ErrUnanswered):
-			isUnknown = true
+			isUnknown, silentLeader = true, cmp.Or(silentLeader, lead, o.MemberID)
 			o.Logger.Debug("the leader did not change a member", zap.Stringer("member-id", types.ID(c.ID)),
 				zap.Error(err))
 		case errors.Is(err, consensus.ErrLeaderChanged): // nothing was proposed
