@@ -1,2 +1,0 @@
-// Package operator stands for a project whose tests use envtest.
-package operator
