@@ -33,7 +33,7 @@ func checkBlock(stored []byte, offset int64) error {
 }
 
 // checkingFS checks each block of a table before Pebble does, so that a read of a damaged one fails
-// at once. The second checksum adds less than a fiftieth to a read.
+// at once.
 type checkingFS struct{ vfs.FS }
 
 // Open implements vfs.FS.

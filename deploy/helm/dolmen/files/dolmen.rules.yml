@@ -109,7 +109,7 @@ groups:
         expr: dolmen_repair_needed == 1 or increase(dolmen_repairs_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has found damage in its engine"
+          summary: "{{ $labels.instance }} has found damage in its files"
       - alert: DolmenCannotCreateFiles
         expr: dolmen_disk_fault{fault="unwritable"} == 1
         for: 1m
