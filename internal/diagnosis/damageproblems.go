@@ -67,8 +67,7 @@ func mayGiveFiles(v *Member) bool { return v.runs() && v.Faults().Allow(membersh
 // isAboutToFetch reports whether a member lacks a source, but one has only just started.
 func isAboutToFetch(c *Cluster, m *Member) bool {
 	isNewSource := func(v *Member) bool {
-		program := protocol.Program{Dolmen: v.Build}
-		return v != m && mayGiveFiles(v) && program.Can(protocol.SharesFiles) && isWithin(v.Uptime, newSourceAge)
+		return v != m && mayGiveFiles(v) && !v.isEtcd() && isWithin(v.Uptime, newSourceAge)
 	}
 	return m.repair().State == protocol.RepairLacksSource && slices.ContainsFunc(c.Voters(), isNewSource)
 }
@@ -191,18 +190,12 @@ func adviseRepairRestart(c *Cluster, m *Member) string {
 func adviseWithoutRepair(c *Cluster, m *Member) (advice, command string) {
 	lead := "It is not repaired, and its log says why. "
 	if m.repair().State == protocol.RepairLacksSource {
-		lead = "No other voter gives it a copy, which takes a sound member of Dolmen 1.6 or later with the same engine. "
+		lead = "No other voter gives it a copy, which takes a sound member of Dolmen with the same engine. "
 	}
 
 	isMissing := func(v *Member) bool { return v != m && v.Repair == nil && slices.Contains(c.Missing(), v) }
 	isSound := func(v *Member) bool {
 		return v != m && (mayGiveFiles(v) || v.Faults().Allow(membership.KeepsData))
-	}
-	isOlder := func(v *Member) bool {
-		return isSound(v) && !v.isEtcd() && !protocol.Program{Dolmen: v.Build}.Can(protocol.SharesFiles)
-	}
-	if m.repair().State == protocol.RepairLacksSource && slices.ContainsFunc(c.Voters(), isOlder) {
-		lead += "Upgrading another voter would repair it, but may pause writes. Otherwise: "
 	}
 
 	switch voters := c.Voters(); {

@@ -19,7 +19,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/consensus"
-	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -402,7 +401,7 @@ func (c *Config) checkRunsDolmen(ctx context.Context, m membership.Member) error
 	if err != nil {
 		return fmt.Errorf("member %s does not report whether it runs etcd; start or remove it: %w", m.Label(), err)
 	}
-	if err := program.Check(protocol.RunsSealed); err != nil {
+	if err := program.CheckDolmen(); err != nil {
 		return fmt.Errorf("member %s %w", m.Label(), err)
 	}
 	return nil

@@ -8,18 +8,17 @@ import (
 	"github.com/dolmen-io/dolmen/internal/base/release"
 )
 
-func TestAbilities(t *testing.T) {
+func TestProgram(t *testing.T) {
 	etcd, old := Program{}, Program{Dolmen: "1.3.0+dd16c71"}
-	require.ErrorIs(t, etcd.Check(RunsSealed), ErrRunsEtcd)
+	require.ErrorIs(t, etcd.CheckDolmen(), ErrRunsEtcd)
 	require.NoError(t, etcd.CheckUpgrade(), "a cluster moves from etcd to any version")
 
-	require.True(t, old.Can(KnowsSites))
-	require.False(t, old.Can(KnowsReplicas))
+	require.False(t, old.IsDolmen())
 	require.EqualError(t, old.CheckUpgrade(), "runs Dolmen 1.3.0+dd16c71; install 1.5 there first")
-	require.False(t, Program{Dolmen: "v0.0.0-20261221103844-69d9d9ba0000"}.Can(KnowsSites))
+	require.False(t, Program{Dolmen: "v0.0.0-20261221103844-69d9d9ba0000"}.IsDolmen())
 
-	for _, version := range []string{"1.5.0", "1.5.0+f02185d.dirty", "1.10.2", release.Version()} {
+	for _, version := range []string{"1.6.0", "1.6.0+b9e980f.dirty", "1.10.2", release.Version()} {
 		require.NoError(t, Program{Dolmen: version}.CheckUpgrade(), version)
-		require.True(t, Program{Dolmen: version}.Can(TakesPacked), version)
+		require.True(t, Program{Dolmen: version}.IsDolmen(), version)
 	}
 }

@@ -178,7 +178,7 @@ func (a *attempt) fetchCurrent(ctx context.Context, source membership.Member) (x
 // probe returns an error unless a voter answers at once, and can offer files.
 func (a *attempt) probe(ctx context.Context, m membership.Member) error {
 	program, err := a.Fetcher.Client.WithTimeout(probeTimeout).AskProgram(ctx, m)
-	return cmp.Or(err, program.Check(protocol.SharesFiles))
+	return cmp.Or(err, program.CheckDolmen())
 }
 
 // fetchOffer asks a voter for an offer, fetches its files, and checks them.

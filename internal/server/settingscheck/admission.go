@@ -51,7 +51,7 @@ func (c *Checker) AskLearnerTerms(ctx context.Context) operations.LearnerTerms {
 		if isKnown && (limit < terms.Limit || isProvisional) {
 			terms.Limit, terms.LimitedBy, isProvisional = limit, other.Label(), false
 		}
-		if !other.IsLearner && !reports[i].program.Can(protocol.KnowsReplicas) {
+		if !other.IsLearner && !reports[i].program.IsDolmen() {
 			terms.Unaware = append(terms.Unaware, other.Label())
 		}
 	}

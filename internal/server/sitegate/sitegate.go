@@ -113,7 +113,7 @@ func (g *Gate) CheckMembers(ctx context.Context) error {
 // Confirm asks a member, and returns nil if it knows sites.
 func (g *Gate) Confirm(ctx context.Context, m membership.Member) error {
 	program, err := g.AskProgram(ctx, m)
-	if err == nil && !program.Can(protocol.KnowsSites) {
+	if err == nil && !program.IsDolmen() {
 		err = fmt.Errorf("member %s %w", m.Label(), errKnowsNoSites)
 	}
 	if err != nil {

@@ -35,7 +35,7 @@ func askProgram(_ context.Context, m membership.Member) (protocol.Program, error
 	if m.ID == silent {
 		return protocol.Program{}, errors.New("no answer")
 	}
-	return map[uint64]protocol.Program{current: {Dolmen: "1.4.0"}}[m.ID], nil
+	return map[uint64]protocol.Program{current: {Dolmen: "1.6.0"}}[m.ID], nil
 }
 
 // TestSiteGate: entries travel from the leader in appends, and to it in proposals.
