@@ -123,11 +123,11 @@ func (c *Cluster) gainsBySize(m *Member) bool {
 	}
 	isFilling := page.Space.Quota > 0 && page.Space.Used > page.Space.Quota/2 && page.Space.History > page.Space.Used/2
 
-	// A prefix reaches its limit long before the quota, so it needs a retention. etcd and version
-	// 1.1 do not start with the mode.
+	// A prefix reaches its limit long before the quota, so it needs a retention. etcd does not
+	// start with the mode.
 	isSuitable := page.Compactor == protocol.CompactorNone || page.Compactor == protocol.CompactorRetention
 	hasPrefixLimits := m.Metrics.Value(protocol.PrefixRulesMetric) > 0
-	lacksMode := func(o *Member) bool { return o.Metrics != nil && (o.Page == nil || o.Page.Space == nil) }
+	lacksMode := func(o *Member) bool { return o.Metrics != nil && o.Page == nil }
 	return isFilling && isSuitable && !hasPrefixLimits && !slices.ContainsFunc(c.own(), lacksMode)
 }
 

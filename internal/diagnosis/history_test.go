@@ -47,9 +47,9 @@ func TestAdviceToCompactBySize(t *testing.T) {
 		"the mode is on":           {70, 70, func(a *Answer) { a.Page.CompactsBySize = true }, ""},
 		"Kubernetes, or a standby": {90, 80, func(a *Answer) { a.Page.Compactor = protocol.CompactorOther }, ""},
 		"limits by prefix":         {90, 80, func(a *Answer) { setMetric(a, protocol.PrefixRulesMetric, 1) }, ""},
-		"one member is of version 1": {90, 80, func(a *Answer) {
+		"one member runs etcd": {90, 80, func(a *Answer) {
 			if a.ID == "3" {
-				a.Page.Space = nil
+				a.Page = nil
 			}
 		}, ""},
 	} {

@@ -250,8 +250,8 @@ func (m *Member) isBeingReplaced() bool {
 // isNamedCorrupt reports whether a CORRUPT alarm names the member.
 func (m *Member) isNamedCorrupt() bool { return slices.Contains(m.Alarms, "CORRUPT") }
 
-// hasOtherData reports whether the member's data is known to differ. A member of version 1.0 keeps
-// running after its backup has found that.
+// hasOtherData reports whether the member's data is known to differ. An outvoted member shows that
+// in a metric until it has left.
 func (m *Member) hasOtherData() bool {
 	return m.isNamedCorrupt() || m.Metrics.Value("dolmen_backup_outvoted") > 0
 }
@@ -294,7 +294,7 @@ func (m *Member) connectionsTo(other *Member) Number {
 }
 
 // Faults returns the faults that the member states, and those that the survey has seen. The metrics
-// stand in for the statement of etcd and of version 1.0.
+// stand in for the statement of etcd.
 func (m *Member) Faults() membership.Faults {
 	metric := m.Metrics.Value
 	applied := metric("etcd_server_proposals_applied_total")

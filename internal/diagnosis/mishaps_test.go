@@ -226,6 +226,7 @@ func metricMishaps() (all []change) {
 			for _, name := range []string{"os_fd_limit", "go_gc_gomemlimit_bytes", "dolmen_engine_memory_bytes"} {
 				m.set(name, 1)
 			}
+			m.set("dolmen_engine_heap_bytes", 0)
 			m.set("os_fd_used", 1)
 			m.set("process_resident_memory_bytes", 9)
 		}})

@@ -69,7 +69,7 @@ func (c *Cluster) ObstacleToReturn(m *Member) string {
 	case m.hasOtherData():
 		return "its data differs from that of the majority. Replace it, and do not restart it"
 	case c.hasCorruptVoter():
-		return "members have different data, which can fail the start of etcd and of version 1.0. " +
+		return "members have different data, which can fail the start of etcd. " +
 			"Resolve that first, as `dolmen status` says"
 	}
 	return ""

@@ -22,7 +22,7 @@ func describeEntry(e *raftpb.Entry) string {
 }
 
 // HasCommitted reports whether the member at a peer URL has committed an entry. The result is also
-// false if its raft log no longer reaches back that far, or if it runs etcd or Dolmen 1.5.
+// false if its raft log no longer reaches back that far, or if it runs etcd.
 func (c *Client) HasCommitted(ctx context.Context, url string, e *raftpb.Entry) (bool, error) {
 	var theirs string
 	q := get(fmt.Sprint(committedPath, "?index=", e.GetIndex()))

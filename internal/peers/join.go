@@ -80,7 +80,7 @@ func (c *Client) join(ctx context.Context, path string, memberURLs []string, own
 	case err != nil:
 		return err
 	case r.status == http.StatusNotFound && path == replicaJoinPath:
-		return errors.New("it does not know read replicas; upgrade all voters to Dolmen 1.4 or later first")
+		return errors.New("it runs etcd, which does not know read replicas; upgrade all voters to Dolmen first")
 	case r.status == http.StatusNotFound: // only Dolmen serves joinPath
 		return errors.New(
 			"it runs etcd; add this machine with `etcdctl member add NAME --learner --peer-urls=" + ownURL + "`")

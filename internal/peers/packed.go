@@ -17,12 +17,8 @@ import (
 // is not enough, because it can go back to etcd while its snapshot is made.
 const packedSnapshotPath = "/raft/snapshot/packed"
 
-// servePackedPath passes a snapshot on to rafthttp's handler. 1.4 first asks for the path with a GET.
+// servePackedPath passes a snapshot on to rafthttp's handler.
 func servePackedPath(w http.ResponseWriter, r *http.Request, raft http.Handler) {
-	if r.Method == http.MethodGet {
-		w.WriteHeader(http.StatusNoContent)
-		return
-	}
 	r = r.Clone(r.Context())
 	r.URL.Path = rafthttp.RaftSnapshotPrefix
 	raft.ServeHTTP(w, r)

@@ -318,7 +318,6 @@ func serveDolmenVersion(cfg Config) http.HandlerFunc {
 		if r.URL.Query().Has(protocol.UserParameter) {
 			v.User = cfg.certificateUser(r)
 		}
-		w.Header().Set("X-Dolmen-Sites", "2") // 1.4 sends no entries of a site to a member without it
 		writeJSON(cfg, w, r, v)
 	}
 }

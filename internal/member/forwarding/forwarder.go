@@ -452,7 +452,7 @@ func (f *Forwarder) Progress(faults membership.Faults) Progress {
 	st := f.cfg.Consensus.Status()
 	return Progress{
 		Member: st.ID, Applied: f.cfg.State.AppliedIndex(), KnowsLeader: HearsLeader(st),
-		Faults: faults, CanServe: faults.Allow(membership.TakesForwarded), Standing: f.standing(&st, faults),
+		Faults: faults, CanServe: faults.Allow(membership.TakesForwarded), Standing: f.standing(&st),
 	}
 }
 

@@ -18,13 +18,10 @@ import (
 // Standing says whether a cluster can rely on a member when another one fails. It travels in the
 // member's Progress.
 type Standing struct {
-	// IsSound is true if the member counts for a quorum. 1.4 takes its absence for a fault.
-	IsSound bool `json:"sound"`
-
 	// Connected has the other voters to which the member is connected, and could connect again.
 	Connected []uint64 `json:"connected,omitempty"`
 
-	// TLSEpoch is CertificateState.Epoch. Older versions send none.
+	// TLSEpoch is CertificateState.Epoch.
 	TLSEpoch string `json:"tls_epoch,omitempty"`
 }
 
@@ -110,9 +107,9 @@ func (f *Forwarder) faultsIn(id uint64, p Progress) membership.Faults {
 }
 
 // standing returns the standing of this member.
-func (f *Forwarder) standing(st *consensus.Status, faults membership.Faults) *Standing {
+func (f *Forwarder) standing(st *consensus.Status) *Standing {
 	certificates := f.cfg.Certificates()
-	s := &Standing{IsSound: faults.Allow(membership.CountsForQuorum), TLSEpoch: certificates.Epoch}
+	s := &Standing{TLSEpoch: certificates.Epoch}
 	for _, id := range st.Voters {
 		_, isRefused := certificates.Refusals[id]
 		if id != st.ID && !isRefused && !f.cfg.Peers.ActiveSince(id).IsZero() {

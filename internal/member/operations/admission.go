@@ -31,7 +31,7 @@ func (t LearnerTerms) check(members []membership.Member, learner membership.Memb
 	switch {
 	case learner.IsReplica() && len(t.Unaware) > 0:
 		return refuseLearner(
-			"dolmen: a read replica needs Dolmen 1.4 or later on all voters; upgrade or start %s",
+			"dolmen: a read replica needs Dolmen on all voters; upgrade or start %s",
 			strings.Join(t.Unaware, ", "))
 	case needed <= t.Limit:
 		return nil

@@ -299,7 +299,7 @@ func (p *planner) removeUsers() {
 	}
 }
 
-// removeUser records the revocation itself, because a member of 1.4 would only delete the user.
+// removeUser records the revocation itself, because a member of etcd would only delete the user.
 func (p *planner) removeUser(name string) {
 	remove := func(ctx context.Context, a clientv3.Auth) error { return errorOf(a.UserDelete(ctx, name)) }
 	if p.Revoke == nil {

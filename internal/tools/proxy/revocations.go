@@ -102,7 +102,7 @@ func (r *revocations) follow(ctx context.Context) {
 	for {
 		err := r.read(ctx)
 		if rpcerr.IsDenied(err) {
-			err = fmt.Errorf("%w; the members need Dolmen 1.6 or later, and must verify the proxy's --cert. "+
+			err = fmt.Errorf("%w; the members must run Dolmen, and must verify the proxy's --cert. "+
 				"Otherwise give the proxy --cluster-key, or --accept-open to serve revoked certificates", err)
 		}
 		if err != nil && (!wasFailing || (rpcerr.IsDenied(err) && !wasDenied)) && ctx.Err() == nil {

@@ -409,7 +409,7 @@ func (c *applyCall) makePlan(ctx context.Context, a *remote.Access, have *accoun
 		c.skipOtherKeys(ctx, a)
 	}
 	o.CertificateUser, o.Now = c.revokers.user, time.Now().Add(c.revokers.ahead)
-	if c.revokers.trustKey {
+	if len(c.revokers.enforcing) > 0 {
 		o.Revoke = c.revokers.newRevocation
 	}
 	return accounts.NewPlan(have, c.file, o)
@@ -442,7 +442,7 @@ func (c *applyCall) apply(ctx context.Context, cluster *accounts.Cluster, plan a
 		return fmt.Errorf("%w\n%d of %d changes were made. Run the same command again to continue",
 			err, done, len(plan.Steps))
 	}
-	if c.prune && c.revokers.trustKey {
+	if c.prune && len(c.revokers.enforcing) > 0 {
 		if err := c.revokers.checkEnforced(); err != nil {
 			return fmt.Errorf("all changes were made, and the certificates of deleted users are revoked, but %w", err)
 		}

@@ -3,7 +3,6 @@ package online
 import (
 	"crypto/tls"
 	"fmt"
-	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -12,7 +11,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
@@ -272,7 +270,7 @@ func TestRevokeReachesStandby(t *testing.T) {
 	require.Contains(t, out, "authentication: off\nusers: {}\nroles: {}\nrevocations:\n  app: ")
 }
 
-// TestAskRevokers: etcd and version 1.4 ignore revocations, and the fastest clock counts.
+// TestAskRevokers: etcd and members without a key ignore revocations, and the fastest clock counts.
 func TestAskRevokers(t *testing.T) {
 	serve := func(status int, page string) string {
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -286,39 +284,15 @@ func TestAskRevokers(t *testing.T) {
 		return serve(http.StatusOK, `{"revokes":true,"now":"`+time.Now().Add(ahead).Format(time.RFC3339Nano)+`"}`)
 	}
 	slow, fast := revoking(-time.Hour), revoking(time.Hour)
-	etcd, old := serve(http.StatusNotFound, ""), serve(http.StatusOK, `{"dolmen":"v1.4.0"}`)
+	etcd, keyless := serve(http.StatusNotFound, ""), serve(http.StatusOK, `{"dolmen":"1.6.0"}`)
 	down := "http://" + servertest.Address(t)
 
-	found := askRevokers(t.Context(), &remote.Access{Endpoints: []string{slow}}, []string{slow, fast, etcd, old, down})
+	urls := []string{slow, fast, etcd, keyless, down}
+	found := askRevokers(t.Context(), &remote.Access{Endpoints: []string{slow}}, urls)
 	require.ElementsMatch(t, []string{slow, fast}, found.enforcing)
-	require.ElementsMatch(t, []string{etcd, old}, found.ignoring)
+	require.ElementsMatch(t, []string{etcd, keyless}, found.ignoring)
 	require.Equal(t, []string{down}, found.silent)
 	require.InDelta(t, time.Hour, found.ahead, float64(time.Minute))
-	require.True(t, found.trustKey)
-	require.False(t, askRevokers(t.Context(), &remote.Access{Endpoints: []string{etcd}}, []string{old}).trustKey)
-}
-
-// A member of 1.4 with a cluster key must get revocations, to enforce them after its upgrade.
-func TestOldMemberTrustsKey(t *testing.T) {
-	content, err := certs.NewClusterKey(time.Now())
-	require.NoError(t, err)
-	key := servertest.WriteFile(t, t.TempDir(), "cluster.key", content)
-	cfg := certs.Config{Role: "client", Logger: zap.NewNop(), Now: time.Now, Resolver: net.DefaultResolver}
-	cfg.ClusterKeyFile, cfg.Hosts = key, []string{"127.0.0.1"}
-	store, err := certs.Open(cfg)
-	require.NoError(t, err)
-
-	old := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		_, _ = w.Write([]byte(`{"dolmen":"v1.4.0"}`))
-	}))
-	old.TLS = store.ServerConfig(false, "http/1.1")
-	old.StartTLS()
-	defer old.Close()
-
-	a := &remote.Access{Endpoints: []string{old.URL}}
-	a.UseClusterKey(key)
-	found := askRevokers(t.Context(), a, nil)
-	require.True(t, found.trustKey)
 	require.Error(t, found.checkEnforced())
 }
 

@@ -80,7 +80,7 @@ type revokedRecord struct {
 // maxClockWait is how long "certs revoke" waits for this machine's clock to reach the revocation.
 const maxClockWait = 5 * time.Second
 
-var errNoRevoker = errors.New("no member can revoke by name, which needs Dolmen 1.5 or later with a cluster key; " +
+var errNoRevoker = errors.New("no member can revoke by name, which needs Dolmen with a cluster key; " +
 	"for certificates of your own CA, use --client-crl-file")
 
 // revoke stores a revocation. kept is the certificate that follows r. If it is nil, all
@@ -148,7 +148,7 @@ func revoke(
 
 	if len(members.silent) > 0 {
 		fmt.Fprintf(p.Stderr, "Warning: no answer from %s. A member refuses the certificates once it has caught up, "+
-			"if it runs Dolmen 1.5 or later.\n", command.PrintableLines(strings.Join(members.silent, ", ")))
+			"if it runs Dolmen.\n", command.PrintableLines(strings.Join(members.silent, ", ")))
 	}
 	return members.checkEnforced()
 }
@@ -170,10 +170,6 @@ func checkKept(ctx context.Context, client clientv3.Auth, r auth.Revocation, now
 type revokers struct {
 	enforcing, ignoring, silent []string
 	members                     []*pb.Member
-
-	// trustKey is true if a member accepts certificates from a cluster key. One that runs 1.4
-	// does not say so, but shows it by accepting the caller's.
-	trustKey bool
 
 	// user is the user that a member takes from the caller's certificate, or "".
 	user string
@@ -228,7 +224,7 @@ func (r revokers) findKeys(ctx context.Context, a *remote.Access) (ids []string,
 // checkEnforced returns an error if a member ignores revocations.
 func (r revokers) checkEnforced() error {
 	if len(r.ignoring) > 0 {
-		return fmt.Errorf("the members at %s accept the certificates until you upgrade them to Dolmen 1.5",
+		return fmt.Errorf("the members at %s accept the certificates until they run Dolmen with the cluster key",
 			strings.Join(r.ignoring, ", "))
 	}
 	return nil
@@ -283,8 +279,6 @@ func askRevokers(ctx context.Context, a *remote.Access, urls []string) (found re
 	asking.Wait()
 
 	for i, url := range urls {
-		acceptsKey := errs[i] == nil && a.ClusterKey != "" && strings.HasPrefix(url, "https://")
-		found.trustKey = found.trustKey || pages[i].Revokes || acceptsKey
 		found.user = cmp.Or(found.user, pages[i].User)
 
 		switch {
