@@ -27,7 +27,7 @@ REQUESTS ?= 100000
 RELEASE ?=
 
 .PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-swap test-replace36 test-kubeadm test-embedding
-.PHONY: test-clients test-surface test-packages test-machine test-arm64 test-images test-chart test-chart-short test-runaway test-undelete test-console test-kubernetes
+.PHONY: test-clients test-surface test-packages test-machine test-arm64 test-images test-chart test-chart-short test-runaway test-undelete test-console test-kubernetes test-envtest
 
 #suite test-compat computes COMPAT_SEEDS=2 COMPAT_STEPS=1000 SHORT=-short
 test-compat: ## the long comparison with a real etcd, on each engine
@@ -128,6 +128,10 @@ test-undelete: ## dolmen undo brings back namespaces, kinds and objects in a rea
 #suite test-console waits
 test-console: ## walks through the pages of dolmen console in Chromium, and saves screenshots in OUT/console; needs Chromium, certutil and a font for Chinese
 	cd tests && $(GO) test -tags browser -count=1 -v -timeout 45m ./browser -args -shots "$(abspath $(OUT))/console"
+
+test-envtest: build ## follows the manual's lines for envtest with the real controller-runtime; needs micromamba
+	.ci/chart-programs helm
+	cd tests/envtest && PATH="$(abspath $(OUT)):$$PATH" KUBEBUILDER_ASSETS="$(CURDIR)/bin/programs/kubernetes/bin" $(GO) test -count=1 -timeout 30m .
 
 test-kubernetes: ## compares how the console decodes each kind of Kubernetes with Kubernetes' own types; ARGS=-update generates its table of fields anew
 	cd tests/kubernetes && $(GO) test -count=1 . -args $(ARGS)

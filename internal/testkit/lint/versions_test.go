@@ -19,6 +19,7 @@ func TestTestedVersions(t *testing.T) {
 	for file, name := range map[string]string{
 		".ci/chart-programs":              `(?:kubernetes-\w+|rclone)=`,
 		"tests/go.mod":                    `(?:etcd/server/v3|k8s.io/client-go) v`,
+		"tests/envtest/go.mod":            `controller-runtime v`,
 		"tests/etcd35/go.mod":             `etcd/server/v3 v`,
 		"tests/etcd36/go.mod":             `etcd/server/v3 v`,
 		"tests/etcd365/go.mod":            `etcd/server/v3 v`,

@@ -1,0 +1,2 @@
+// Package operator stands for a project whose tests use envtest.
+package operator
