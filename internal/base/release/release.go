@@ -11,11 +11,11 @@ import (
 
 // Number is the version of Dolmen. tools/version.sh reads it for the files of a release, and
 // `make docs` copies it into the Helm chart.
-const Number = "1.6.0"
+const Number = "1.7.0"
 
 // PreviousMinor is the minor version of the last release. Its members can share a cluster with this
 // program, in a rolling upgrade and on the way back.
-const PreviousMinor = 5
+const PreviousMinor = 6
 
 // modulePath is the path of this Go module. A program that embeds a member has this module among
 // its dependencies.
