@@ -168,14 +168,15 @@ func (c *jobCluster) createAndList() {
 	}
 }
 
-// measureReadWait adds the mean time for which the lists of pods in a job wait for their cache.
+// measureReadWait adds the mean time for which the lists of pods in a job wait for their cache. The
+// count of the histogram would not do: since Kubernetes 1.38, it lacks the lists that did not wait.
 func (c *jobCluster) measureReadWait(condition string, job func()) {
-	read := func(suffix string) float64 {
-		return c.sumMetric(`apiserver_watch_cache_read_wait_seconds_` + suffix + `\{group="",resource="pods"\}`)
+	read := func(name string) float64 {
+		return c.sumMetric(`apiserver_watch_cache_` + name + `\{[^}]*resource="pods"[^}]*\}`)
 	}
-	sum, count := read("sum"), read("count")
+	sum, count := read("read_wait_seconds_sum"), read("consistent_read_total")
 	job()
-	sum, count = read("sum")-sum, read("count")-count
+	sum, count = read("read_wait_seconds_sum")-sum, read("consistent_read_total")-count
 	require.GreaterOrEqual(c.t, count, 50.0, "the lists did not use the cache")
 	c.add(readWait+condition, "ms", 1000*sum/count)
 }

@@ -81,7 +81,7 @@ bench-width: bench-programs ## the CPU time and memory of every call through eve
 bench-failover: ## the pause and the failed writes when the leader is killed or frozen, in turns with etcd; 4 minutes; ARGS="-kills 9" takes fewer rounds
 	cd tests && $(GO) test -timeout 30m -run '^$$' -bench . -benchtime 1x ./failover -args $(ARGS)
 
-bench-apiserver: ## jobs through a real kube-apiserver, in turns with etcd; fails if a goal is missed; needs micromamba; 3 minutes; KUBE_APISERVER names another program, ARGS="-rounds 3" takes more rounds
+bench-apiserver: ## jobs through a real kube-apiserver, in turns with etcd; fails if a goal is missed; needs micromamba; 2 minutes; KUBE_APISERVER names another program, ARGS="-rounds 3" takes more rounds
 	.ci/chart-programs helm
 	cd tests && KUBE_APISERVER="$(abspath $(KUBE_APISERVER))" $(GO) test -tags chart,jobs -count=1 -v -timeout 60m ./chart -run '^TestJobs$$' -args $(ARGS)
 

@@ -30,7 +30,7 @@ type suite struct {
 
 var suites = []suite{
 	{"failover", "-kills", 30, "Three members get 100 puts a second from one clientv3 with all endpoints."},
-	{"apiserver", "-rounds", 1, "One kube-apiserver runs on three members with default flags."},
+	{"apiserver", "-rounds", 3, "One kube-apiserver runs on three members with default flags."},
 	{"distance", "-rounds", 3, "Three members have a network namespace each, with delay between them."},
 }
 
