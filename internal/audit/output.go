@@ -237,9 +237,10 @@ func (f *rotatedFile) reopen() error {
 	return nil
 }
 
-// removeOld removes the old files that are too many or too old, unless f.Keep protects them.
-func (f *rotatedFile) removeOld(now time.Time) {
-	limits := &f.File
+// ListOld returns the paths of the old files that are too many or too old, unless f.Keep protects
+// them.
+func (f File) ListOld(now time.Time) (paths []string) {
+	limits := &f
 	if now.Before(f.LongerUntil) {
 		limits = f.Longer
 	}
@@ -248,10 +249,17 @@ func (f *rotatedFile) removeOld(now time.Time) {
 		isSurplus := limits.MaxBackups > 0 && i >= limits.MaxBackups
 		isExpired := limits.MaxAge > 0 && old.rotated.Before(now.AddDate(0, 0, -limits.MaxAge))
 		isKept := limits.Keep > 0 && now.Sub(old.rotated) < limits.Keep
-		if isKept || !isSurplus && !isExpired {
-			continue
+		if !isKept && (isSurplus || isExpired) {
+			paths = append(paths, old.path)
 		}
-		if err := os.Remove(old.path); err != nil {
+	}
+	return paths
+}
+
+// removeOld removes the files of ListOld.
+func (f *rotatedFile) removeOld(now time.Time) {
+	for _, path := range f.ListOld(now) {
+		if err := os.Remove(path); err != nil {
 			f.lg.Warn("could not remove an old file of the audit log", zap.Error(err))
 		}
 	}

@@ -1,6 +1,7 @@
 package recorders
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -93,5 +94,26 @@ func TestShorterRetentionWaits(t *testing.T) {
 
 		require.Equal(t, start.keep, record.LongerRetention.Keep, start.day)
 		require.Equal(t, start.until*86400, record.LongerUntil, start.day)
+	}
+}
+
+// TestRetentionOfEarlierRelease: 1.6 has left no record, but its files.
+func TestRetentionOfEarlierRelease(t *testing.T) {
+	dir, now := t.TempDir(), time.Date(2027, 2, 1, 0, 0, 0, 0, time.UTC)
+	for day := range 20 {
+		name := fmt.Sprintf("audit-2027-01-%02dT00-00-00.000.log", day+1)
+		require.NoError(t, os.WriteFile(filepath.Join(dir, name), nil, 0o600))
+	}
+
+	for flag, waits := range map[string]bool{
+		"--audit-level=all": true, "--audit-keep=3d": true, "--audit-keep=365d": false, "--audit-max-backups=20": false,
+	} {
+		cfg, _, err := config.Parse([]string{"--audit-log=" + filepath.Join(dir, "audit.log"), flag}, nil, nil)
+		require.NoError(t, err)
+		var next datadir.Recorders
+		followRetention(&next, datadir.Recorders{AuditFile: true}, &cfg.Audit, now)
+
+		require.Equal(t, waits, next.LongerUntil != 0, flag)
+		require.Zero(t, next.LongerRetention.MaxBackups, flag)
 	}
 }

@@ -3,6 +3,7 @@ package recorders
 import (
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -16,6 +17,11 @@ func followRetention(next *datadir.Recorders, had datadir.Recorders, a *config.A
 		next.AuditRetention = datadir.AuditRetention{
 			IsKnown: true, MaxAge: a.MaxAge, MaxBackups: a.MaxBackups, Keep: a.Keep,
 		}
+
+		// Releases up to 1.6 have recorded no retention. If this one would delete several of their
+		// files at once, theirs was longer, and counts as unlimited.
+		file := audit.File{Path: a.Path, MaxAge: int(a.MaxAge), MaxBackups: int(a.MaxBackups), Keep: a.Keep}
+		had.AuditRetention.IsKnown = had.AuditRetention.IsKnown || len(file.ListOld(now)) > 1
 	}
 
 	wanted := next.AuditRetention
