@@ -138,7 +138,7 @@ func TestWritesAreCounted(t *testing.T) {
 
 // TestManyTransactions: a small member admits the load of etcd's `benchmark txn-put`.
 func TestManyTransactions(t *testing.T) {
-	const count = 900
+	const count = 1000
 	put := &pb.PutRequest{Key: make([]byte, 8), Value: make([]byte, 95)}
 	op := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}
 	txn := &pb.TxnRequest{Success: slices.Repeat([]*pb.RequestOp{op}, 128)}

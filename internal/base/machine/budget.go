@@ -50,7 +50,7 @@ func (b *Budget) shares() []share {
 		// Small writes, and the operations of transactions, until they are answered. The least size
 		// lets one client have a thousand writes in flight. With a budget of 256 MiB, so many
 		// transactions of 128 puts fit.
-		{"writes", &b.Writes, 8, 32 * mib, unlimited, false},
+		{"writes", &b.Writes, 9, 32 * mib, unlimited, false},
 
 		// The writes of all members that wait for the raft log. More than a gigabyte would time out
 		// before it is written.

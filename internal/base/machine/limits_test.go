@@ -59,6 +59,6 @@ func TestParts(t *testing.T) {
 	}
 	require.Equal(t, map[string]int64{
 		"block-cache": 16, "memtables": 16, "values": 128, "responses": 32, "requests": 48, "request-buffers": 128,
-		"writes": 128, "queued-writes": 64, "backlog": 64,
+		"writes": 144, "queued-writes": 64, "backlog": 64,
 	}, mib)
 }
