@@ -97,10 +97,10 @@ type Family struct {
 
 // GroupFamilies divides changes into families, and returns these in the order of writing.
 func GroupFamilies(changes []Change) []Family {
-	byName := map[string]int{}
+	byName := map[string][]int{} // a copy under another prefix has the same UIDs
 	for i, c := range changes {
 		for _, name := range c.names {
-			byName[name] = i
+			byName[name] = append(byName[name], i)
 		}
 	}
 	delete(byName, "")
@@ -122,7 +122,7 @@ func GroupFamilies(changes []Change) []Family {
 		if depths[i] == 0 {
 			depths[i] = 1 // is set early, so that a cycle of owners ends
 			for _, name := range changes[i].needs {
-				if owner, found := byName[name]; found {
+				for _, owner := range byName[name] {
 					depths[i] = max(depths[i], visit(owner)+1)
 					parents[findSet(i)] = findSet(owner)
 				}

@@ -106,6 +106,19 @@ func TestObjectsComeInFamiliesAndTurns(t *testing.T) {
 	require.Equal(t, []string{"secrets/n/s", "namespaces/n"}, revisions[5:])
 }
 
+// A tenant that was copied has the same UIDs as its original.
+func TestCopiesFollowTheirOwnOwner(t *testing.T) {
+	t.Parallel()
+	c := newClient(t)
+	claim := newObject("persistentvolumeclaims/n/0", "statefulsets/n/db", "")
+	owner := newObject("statefulsets/n/db", "", "")
+
+	_, err := newPlan(t, c, "a/claim", claim, "a/owner", owner, "b/claim", claim, "b/owner", owner).
+		Write(t.Context(), mustNotSkip(t))
+	require.NoError(t, err)
+	require.Equal(t, []string{"a/owner b/owner a/claim b/claim"}, listRevisions(t, c, 1))
+}
+
 // The values exceed the memory of a plan. The way back covers all revisions, and deletes each
 // object alone too.
 func TestEachObjectHasItsRevision(t *testing.T) {
