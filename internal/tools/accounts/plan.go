@@ -171,8 +171,8 @@ func (p *planner) enableAuthentication() error {
 	}
 	if !p.certifiesAdministrator() && !p.setsRootPassword() {
 		return fmt.Errorf("%w: no member shows that it will take an administrator from this command's certificate, "+
-			"and the file does not set root's password. Give root password-env or password-file, and leave out "+
-			"--keep-passwords; or use the cluster key. If you are sure that an administrator can log in, "+
+			"and root may be unable to log in. Use the cluster key; without one, give root password-env or "+
+			"password-file, and leave out --keep-passwords. If you are sure that an administrator can log in, "+
 			"apply the file with \"authentication: off\", and then run `dolmen ctl auth enable`", ErrLocksOut)
 	}
 	p.add("+ authentication: on", func(ctx context.Context, a clientv3.Auth) error { return errorOf(a.AuthEnable(ctx)) })

@@ -326,7 +326,7 @@ func describeAlarms(names []string) (text string) {
 			refused = "writes that add data"
 		}
 		text += fmt.Sprintf(
-			"The alarm %s is still raised: the cluster refuses %s until you type: dolmen ctl alarm disarm\n",
+			"The alarm %s is still raised: the cluster refuses %s until you type, with its --endpoints: dolmen ctl alarm disarm\n",
 			name, refused)
 	}
 	return text

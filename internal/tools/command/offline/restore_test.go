@@ -214,7 +214,7 @@ func TestRestoreAnnounces(t *testing.T) {
 		` at revision \d+ of .*, its last change by then. Newer changes, up to revision \d+ of .*, are left out.\n`+
 		`It has \d+ keys, which default.etcd gets now.\n$`, v.Errs.String())
 	require.Contains(t, v.Out.String(),
-		"The alarm NOSPACE is still raised: the cluster refuses writes that add data until you type: dolmen ctl alarm disarm\n")
+		"The alarm NOSPACE is still raised: the cluster refuses writes that add data until you type, with its --endpoints: dolmen ctl alarm disarm\n")
 
 	v = call(t, command.StatusOK, "snapshot", "restore", dir, "--at", "latest", "--data-dir=second.etcd", "--json")
 	require.Empty(t, v.Errs.String(), "scripts read both streams")
