@@ -13,12 +13,9 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/protocol"
+	"github.com/dolmen-io/dolmen/internal/scale"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
-
-// leastDrillJump keeps a drill far ahead of a source that has just jumped itself. By that distance,
-// the members of both sites recognize the revisions of the drill in a watch.
-const leastDrillJump = 1_000_000_000
 
 // beginDrill makes a standby writable, and changes nothing at its source. It first saves the data,
 // which is the only good copy if the source is lost during the drill.
@@ -67,7 +64,7 @@ func (s *Site) beginDrill(ctx context.Context, r *site.Record, o protocol.SiteOr
 	}
 	// A revision may still arrive, so Fork is a lower bound.
 	fork := s.revision()
-	first := max(chooseJump(r, fork), fork+leastDrillJump)
+	first := max(chooseJump(r, fork), fork+scale.Step)
 	step := beginDrill(fork, first, s.State.Users(), saved)
 	if err := s.update(ctx, tenure{number: r.Tenure}, anyRevision, step); err != nil {
 		if errors.Is(err, site.ErrOutdated) {

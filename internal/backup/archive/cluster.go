@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/dolmen-io/dolmen/internal/scale"
 )
 
 // Cluster is the part of an archive that belongs to one cluster. A restored cluster is still the
@@ -46,10 +48,6 @@ func (c *Catalog) ClusterOf(timeline string) *Cluster {
 	return nil
 }
 
-// HighRevision is a revision that a cluster reaches only if a restore has raised its revisions to
-// the time in microseconds since 1970. All versions that wrote no origins did so.
-const HighRevision = 1e15
-
 // identifyTimelines returns for each timeline the ID of its cluster.
 //
 // Usually the timeline's origin names the cluster. A timeline may have no origin, because early
@@ -86,7 +84,7 @@ func (c *Catalog) identifyTimelines() []string {
 		// If no timeline matches, l may have been restored. Very high revisions show a restore, but
 		// not its source. So they help only if there is a single older cluster.
 		olderClusters := slices.Compact(slices.Sorted(slices.Values(ids[:i])))
-		isRestored := len(l.Fulls) > 0 && l.Fulls[0].Revision >= HighRevision
+		isRestored := len(l.Fulls) > 0 && l.Fulls[0].Revision >= scale.High
 		hasSameRaftID := func(k int) bool { return ids[k] != "" && c.Timelines[k].raft == l.raft }
 		if k := findNearest(i, len(ids), hasSameRaftID); k >= 0 {
 			ids[i] = ids[k]

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/scale"
 )
 
 // RepeatsRevisions is the part of a warning that names the harm of revisions that are used twice.
@@ -16,21 +17,17 @@ const RepeatsRevisions = "hands out revisions again that clients may have seen, 
 const UseOnceNote = "Note: use this point ID on all machines, but not for a later restore. If a cluster has " +
 	"already run from it, this restore " + RepeatsRevisions + "."
 
-// revisionStep is a bound for the writes that clients have seen and a backup has not. It is the
-// number that etcd's documentation recommends.
-const revisionStep = 1_000_000_000
-
 // chooseBump returns by how much a restore raises the revisions, so that the new cluster begins
-// above all revisions that clients have seen: revisionStep above the highest known one, or at the
+// above all revisions that clients have seen: scale.Step above the highest known one, or at the
 // revision that the scale has for now. The latter covers a cluster that was restored earlier and
 // had no backup.
 func (a *Archive) chooseBump(revision int64, now time.Time) int64 {
 	known := max(revision, a.HighestRevision())
-	s := scaleOf(known)
+	s := scale.Of(known)
 	if a.WantsHigh {
-		s = highScale()
+		s = scale.Of(scale.High)
 	}
-	return s.bumpAbove(revision, max(known+revisionStep, s.revisionAt(now)))
+	return s.BumpAbove(revision, max(known+scale.Step, s.RevisionAt(now)))
 }
 
 // HighestRevision returns the highest revision that the timelines of the archive are known to have
@@ -47,18 +44,18 @@ func (a *Archive) HighestRevision() (highest int64) {
 // apart, so the new cluster begins at the revision for now, unless the file is ahead of it.
 func ChooseFileBump(revision, archived int64, now time.Time) int64 {
 	known := max(revision, archived)
-	s := scaleOf(known)
-	if lowest := s.revisionAt(now); lowest > known {
-		return s.bumpAbove(revision, lowest)
+	s := scale.Of(known)
+	if lowest := s.RevisionAt(now); lowest > known {
+		return s.BumpAbove(revision, lowest)
 	}
-	return s.bumpAbove(revision, known+revisionStep)
+	return s.BumpAbove(revision, known+scale.Step)
 }
 
 // IsAheadOfClock reports whether ChooseFileBump may have given an earlier restore of a revision the
 // same or higher revisions than it gives one now. That is so for some hours after a restore.
 func IsAheadOfClock(revision int64, now time.Time) bool {
-	s := scaleOf(revision)
-	return revision+revisionStep+s.perSecond >= s.revisionAt(now)
+	s := scale.Of(revision)
+	return revision+scale.Step+s.PerSecond >= s.RevisionAt(now)
 }
 
 // freshFor is how long the restores of all machines may take. An older point ID is probably that of
@@ -67,7 +64,7 @@ const freshFor = time.Hour
 
 // IsFresh reports whether the first revision of a restored cluster was chosen shortly before now.
 func IsFresh(first int64, now time.Time) bool {
-	return first > scaleOf(first).revisionAt(now.Add(-freshFor))
+	return first > scale.Of(first).RevisionAt(now.Add(-freshFor))
 }
 
 // FreshID returns the ID of the same state as p, with the bump that a restore would choose now.
@@ -109,4 +106,14 @@ func (a *Archive) WarnOfUsedRevisions(p *Point, isGivenID bool, now time.Time) {
 	case isGivenID:
 		fmt.Fprintln(a.Warnings, UseOnceNote)
 	}
+}
+
+// ExplainScale returns the warning for a restored cluster that begins at the revision first, or ""
+// if there is no reason for one.
+func ExplainScale(first int64) string {
+	if first < scale.Inexact {
+		return ""
+	}
+	return "revisions are above 10^14, so clients in Lua, such as APISIX, can miss events. " +
+		"To lower them, move the keys to a new cluster with \"dolmen export\" and \"dolmen import\"."
 }

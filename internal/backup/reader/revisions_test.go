@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/scale"
 )
 
 // A later restore of a file gets higher revisions, unless IsAheadOfClock has the restore warn.
@@ -15,7 +16,7 @@ func TestChooseFileBump(t *testing.T) {
 	require.False(t, IsAheadOfClock(40_000, noon))
 
 	for _, revision := range []int64{
-		40_000, usualScale().revisionAt(noon), usualScale().revisionAt(noon.Add(20*time.Minute)) + 7,
+		40_000, scale.Of(0).RevisionAt(noon), scale.Of(0).RevisionAt(noon.Add(20*time.Minute)) + 7,
 		noon.UnixMicro(), noon.Add(20*time.Minute).UnixMicro() + 7,
 	} {
 		highest := ChooseFileBump(revision, 0, noon)

@@ -14,7 +14,7 @@ import (
 var order = strings.Fields(
 	`cmd testkit tools etcd embed server standby api rpc snapshots peers member consensus datadir backup etcdfile wal
 	config audit concurrency client diagnosis protocol kubernetes telemetry prefix state engine certs watch request
-	base`)
+	scale base`)
 
 func TestImportsFollowTheOrder(t *testing.T) {
 	files, err := loadModule()

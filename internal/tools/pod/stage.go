@@ -18,6 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/datadir/seed"
+	"github.com/dolmen-io/dolmen/internal/scale"
 )
 
 // errUsed says that a restore of the point would hand out revisions a second time.
@@ -53,7 +54,7 @@ func (r *restore) stageArchived(ctx context.Context, id archive.PointID) error {
 		return errUsed
 	}
 
-	from.WantsHigh = reader.IsHigh(id.Bump) // for the IDs that errors suggest
+	from.WantsHigh = id.Bump >= scale.High // for the IDs that errors suggest
 	stagedCfg := r.stagedConfig()
 	point, err := from.FindState(ctx, reader.History{}, when.When{Point: id.String()},
 		datadir.RestoreScratchPath(stagedCfg.DataDir))
