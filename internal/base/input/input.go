@@ -1,5 +1,5 @@
-// Package input reads the files that users name: settings, passwords, certificates and imports.
-// It also measures the typos in what they type.
+// Package input reads the files that users name: settings, variables, passwords, certificates and
+// imports. It also measures the typos in what they type.
 package input
 
 import (

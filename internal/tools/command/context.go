@@ -15,7 +15,6 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/dolmen-io/dolmen/internal/base/input"
-	"github.com/dolmen-io/dolmen/internal/tools/migration/inplace/launch"
 )
 
 // A context is a file of environment variables with the endpoints and credentials of one cluster.
@@ -149,8 +148,8 @@ func (p *Process) readContext(name string) (map[string]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	variables, err := launch.ParseVariables(text)
-	if err == nil {
+	variables := input.Variables{}
+	if _, err = variables.AddFile(text, nil); err == nil { // the notes are about the settings of members
 		err = cmp.Or(checkRepeated(text), checkContext(variables, info.Mode()))
 	}
 	if err != nil {

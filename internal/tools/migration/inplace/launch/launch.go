@@ -9,6 +9,8 @@ import (
 	"path"
 	"slices"
 	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/base/input"
 )
 
 // Sources names the places that have the settings of a member.
@@ -43,9 +45,9 @@ type Spec struct {
 // Read returns the process that the sources describe. It fails if a setting cannot be determined.
 // Its errors contain no values of variables, which may be secret.
 func Read(from Sources) (*Spec, error) {
-	given := variables{}
+	given := input.Variables{}
 	if from.InheritsEnviron {
-		given = parseEnviron(from.Environ)
+		given = input.ParseEnviron(from.Environ)
 	}
 
 	var notes []string
@@ -54,7 +56,7 @@ func Read(from Sources) (*Spec, error) {
 		if err != nil {
 			return nil, err
 		}
-		fileNotes, err := given.addFile(string(text), parseEnviron(from.Environ))
+		fileNotes, err := given.AddFile(string(text), input.ParseEnviron(from.Environ))
 		if err != nil {
 			return nil, fmt.Errorf("environment file %s: %w", name, err)
 		}
@@ -63,7 +65,7 @@ func Read(from Sources) (*Spec, error) {
 		}
 	}
 
-	spec := &Spec{Args: from.Args, Environ: given.list()}
+	spec := &Spec{Args: from.Args, Environ: given.List()}
 	if len(spec.Args) > 0 && isEtcd(spec.Args[0]) {
 		spec.Args = spec.Args[1:]
 	}

@@ -7,72 +7,14 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/base/input"
 )
 
 func writeFile(t *testing.T, text string) string {
 	name := filepath.Join(t.TempDir(), "file")
 	require.NoError(t, os.WriteFile(name, []byte(text), 0o600))
 	return name
-}
-
-var envFiles = []struct{ text, value, note, err string }{
-	{text: "ETCD_A=x", value: "x"},
-	{text: "\ufeff# comment\r\n; comment\r\n\r\n  ETCD_A = x y \t\r\n", value: "x y"},
-	{text: "ETCD_A=1\nETCD_A=2\n", value: "2"},
-	{text: "ETCD_A=\nB=2", value: ""},
-	{text: `ETCD_A=" x " 'y'`, value: " x y"},
-	{text: `ETCD_A=it's "x"`, value: `it's "x"`},
-	{text: `ETCD_A=x # comment`, value: "x # comment"},
-	{text: `ETCD_A="x" # comment`, value: "x# comment"},
-	{text: "ETCD_A\n", value: "inherited"},
-	{text: "ETCD_B\n", note: "has no value"},
-	{text: `ETCD_A="\"\n\\"`, value: `"\n\`, note: "Docker keeps backslashes"},
-	{text: `ETCD_A=\x\ \`, value: "x ", note: "Docker keeps backslashes"},
-	{text: "\nETCD_A=a,\\\nb\n", value: "a,b", note: "line 2 was read as systemd"},
-	{text: "ETCD_A=\"a,\\\nb\nc\"\n", value: "a,b\nc", note: "line 1 was read as systemd"},
-	{text: "ETCD_A=${B}", value: "${B}", note: "not expanded"},
-	{text: "export ETCD_A=x", value: "x", note: "export"},
-	{text: "\ufeffETCD_A=x", value: "x", note: "byte order mark"},
-	{text: "A='1\n2'\nETCD_A=\"secret\nB=1", err: "line 3: the closing quote is missing"},
-	{text: "password: secret", err: "line 1: expected NAME=value"},
-	{text: "\xff\xfeE\x00", err: "UTF-16"},
-}
-
-func TestEnvFile(t *testing.T) {
-	for _, c := range envFiles {
-		v := variables{}
-		notes, err := v.addFile(c.text, variables{"ETCD_A": "inherited"})
-		if c.err != "" {
-			require.ErrorContains(t, err, c.err)
-			require.NotContains(t, err.Error(), "secret")
-			continue
-		}
-		require.NoError(t, err, c.text)
-		require.Equal(t, c.value, v["ETCD_A"], c.text)
-		require.Equal(t, c.note == "", len(notes) == 0, c.text)
-		require.Contains(t, strings.Join(notes, "\n"), c.note)
-	}
-}
-
-// FuzzEnvFile checks that the variables of any accepted file survive being quoted and read again.
-func FuzzEnvFile(f *testing.F) {
-	for _, c := range envFiles {
-		f.Add(c.text)
-	}
-	escape := strings.NewReplacer(`\`, `\\`, `"`, `\"`)
-	f.Fuzz(func(t *testing.T, text string) {
-		first, second := variables{}, variables{}
-		if _, err := first.addFile(text, nil); err != nil {
-			return
-		}
-		var quoted strings.Builder
-		for name, value := range first {
-			quoted.WriteString(name + `="` + escape.Replace(value) + "\"\r\n")
-		}
-		_, err := second.addFile(quoted.String(), nil)
-		require.NoError(t, err)
-		require.Equal(t, first, second)
-	})
 }
 
 func TestLaterSourcesOverrideEarlierOnes(t *testing.T) {
@@ -180,12 +122,12 @@ func TestManifestErrorsNameTheCause(t *testing.T) {
 func FuzzManifest(f *testing.F) {
 	f.Add(podWithVariables, "/data/$(x)")
 	f.Fuzz(func(t *testing.T, text, word string) {
-		if spec, err := parseManifest([]byte(text), variables{"IP": word}); err == nil {
+		if spec, err := parseManifest([]byte(text), input.Variables{"IP": word}); err == nil {
 			host, err := spec.HostPath(word)
 			require.Equal(t, err != nil, host == "")
 		}
 
-		unescaped, err := podEnv{known: variables{"x": "y"}}.expand(strings.ReplaceAll(word, "$", "$$"))
+		unescaped, err := podEnv{known: input.Variables{"x": "y"}}.expand(strings.ReplaceAll(word, "$", "$$"))
 		require.NoError(t, err)
 		require.Equal(t, word, unescaped)
 	})

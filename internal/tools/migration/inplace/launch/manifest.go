@@ -10,6 +10,8 @@ import (
 	"slices"
 
 	"sigs.k8s.io/yaml"
+
+	"github.com/dolmen-io/dolmen/internal/base/input"
 )
 
 // Pod has the properties of etcd's container that matter for another image.
@@ -55,7 +57,7 @@ type handler struct{ Exec struct{ Command []string } }
 
 // parseManifest returns the process that the kubelet starts for etcd's container. given supplies
 // the variables whose values are not in the manifest.
-func parseManifest(text []byte, given variables) (*Spec, error) {
+func parseManifest(text []byte, given input.Variables) (*Spec, error) {
 	var m manifest
 	if err := yaml.Unmarshal(text, &m); err != nil {
 		return nil, fmt.Errorf("expected a Pod in YAML or JSON: %w; look for tabs, non-breaking spaces and pasted text",
@@ -77,7 +79,7 @@ func parseManifest(text []byte, given variables) (*Spec, error) {
 		return nil, err
 	}
 
-	spec := &Spec{Environ: env.known.list(), Pod: &Pod{Image: c.Image, WorkingDir: c.WorkingDir, Helpers: c.helpers()}}
+	spec := &Spec{Environ: env.known.List(), Pod: &Pod{Image: c.Image, WorkingDir: c.WorkingDir, Helpers: c.helpers()}}
 	for i, word := range slices.Concat(c.Command, c.Args) {
 		if word, err = env.expand(word); err != nil {
 			return nil, err
@@ -137,15 +139,15 @@ func (c *container) resolveMounts(volumes []volume, env podEnv) (mounts []Mount,
 
 // podEnv is the environment of a container.
 type podEnv struct {
-	known variables
+	known input.Variables
 	// unknown has the reason for each variable whose value only Kubernetes knows. Such a variable
 	// is harmless unless a setting depends on it.
 	unknown map[string]error
 }
 
 // resolveEnv evaluates the variables in their order, because each may refer to earlier ones.
-func (c *container) resolveEnv(given variables) (podEnv, error) {
-	env := podEnv{known: variables{}, unknown: map[string]error{}}
+func (c *container) resolveEnv(given input.Variables) (podEnv, error) {
+	env := podEnv{known: input.Variables{}, unknown: map[string]error{}}
 	if len(c.EnvFrom) > 0 {
 		if len(given) == 0 {
 			return env, errors.New("the variables of envFrom are not in the file; give them with --env-file")
@@ -161,7 +163,7 @@ func (c *container) resolveEnv(given variables) (podEnv, error) {
 				err = fmt.Errorf("the value of %s is not in the file; give it with --env or --env-file", e.Name)
 			}
 		}
-		if err != nil && isSetting(e.Name) {
+		if err != nil && input.IsSetting(e.Name) {
 			return env, err
 		}
 		env.known[e.Name], env.unknown[e.Name] = value, err

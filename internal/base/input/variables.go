@@ -1,4 +1,4 @@
-package launch
+package input
 
 import (
 	"errors"
@@ -9,11 +9,12 @@ import (
 	"strings"
 )
 
-// variables has the values of environment variables by name.
-type variables map[string]string
+// Variables has the values of environment variables by name.
+type Variables map[string]string
 
-func parseEnviron(environ []string) variables {
-	v := variables{}
+// ParseEnviron returns the variables of a list of "NAME=value".
+func ParseEnviron(environ []string) Variables {
+	v := Variables{}
 	for _, pair := range environ {
 		name, value, _ := strings.Cut(pair, "=")
 		v[name] = value
@@ -21,16 +22,16 @@ func parseEnviron(environ []string) variables {
 	return v
 }
 
-// list returns the variables as "NAME=value", sorted by name.
-func (v variables) list() (environ []string) {
+// List returns the variables as "NAME=value", sorted by name.
+func (v Variables) List() (environ []string) {
 	for _, name := range slices.Sorted(maps.Keys(v)) {
 		environ = append(environ, name+"="+v[name])
 	}
 	return environ
 }
 
-// isSetting reports whether a variable may configure a member.
-func isSetting(name string) bool {
+// IsSetting reports whether a variable may configure a member.
+func IsSetting(name string) bool {
 	return strings.HasPrefix(name, "ETCD_") || strings.HasPrefix(name, "DOLMEN_")
 }
 
@@ -39,22 +40,15 @@ const blanks = " \t"
 // assignment matches a line up to its value. The groups are "export", the name and "=".
 var assignment = regexp.MustCompile(`^[ \t]*(export[ \t]+)?([A-Za-z_][\w.-]*)[ \t]*(=|$)`)
 
-// ParseVariables returns the variables of an environment file, whose values have systemd's syntax.
-func ParseVariables(text string) (map[string]string, error) {
-	all := variables{}
-	_, err := all.addFile(text, nil) // the notes are about the settings of members
-	return all, err
-}
-
-// addFile adds the variables of an environment file. Values have systemd's syntax. As in Docker, a
+// AddFile adds the variables of an environment file. Values have systemd's syntax. As in Docker, a
 // name without "=" takes its value from inherited. The notes name the lines that the two programs
 // read differently.
-func (v variables) addFile(text string, inherited variables) (notes []string, err error) {
+func (v Variables) AddFile(text string, inherited Variables) (notes []string, err error) {
 	if strings.Contains(text, "\x00") {
 		return nil, errors.New("the file is binary or encoded as UTF-16; save it as UTF-8")
 	}
 	text, hasBOM := strings.CutPrefix(text, "\ufeff")
-	if hasBOM && isSetting(text) {
+	if hasBOM && IsSetting(text) {
 		notes = append(notes, "line 1 was read, but systemd ignores it because of its byte order mark")
 	}
 	text = strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(text)
@@ -74,7 +68,7 @@ func (v variables) addFile(text string, inherited variables) (notes []string, er
 }
 
 // addLine adds the variable in the first line of text, if any, and returns the text after it.
-func (v variables) addLine(text string, inherited variables) (rest, note string, err error) {
+func (v Variables) addLine(text string, inherited Variables) (rest, note string, err error) {
 	line, rest, _ := strings.Cut(text, "\n")
 	if content := strings.TrimSpace(line); content == "" || content[0] == '#' || content[0] == ';' {
 		return rest, "", nil
@@ -88,7 +82,7 @@ func (v variables) addLine(text string, inherited variables) (rest, note string,
 	if !hasValue {
 		if value, ok := inherited[name]; ok {
 			v[name] = value
-		} else if isSetting(name) {
+		} else if IsSetting(name) {
 			note = "has no value, and this environment has no " + name + " either"
 		}
 		return rest, note, nil
@@ -99,11 +93,11 @@ func (v variables) addLine(text string, inherited variables) (rest, note string,
 	}
 	continues := len(text)-len(rest) > len(line)+1
 	switch {
-	case continues || isSetting(name) && strings.Contains(line, `\`):
+	case continues || IsSetting(name) && strings.Contains(line, `\`):
 		note = "was read as systemd reads it; Docker keeps backslashes, and ends a value with its line"
-	case isSetting(name) && strings.Contains(line, "${"):
+	case IsSetting(name) && strings.Contains(line, "${"):
 		note = "refers to a variable, which was not expanded; if a shell reads the file, load it and give --env"
-	case isSetting(name) && isExported:
+	case IsSetting(name) && isExported:
 		note = `was read, but systemd ignores it because of "export"`
 	}
 	return rest, note, nil
