@@ -1,11 +1,9 @@
 package server
 
 import (
-	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
-	"fmt"
+	"io"
 	"net/http"
 	"sync/atomic"
 	"time"
@@ -20,8 +18,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/peers"
-	"github.com/dolmen-io/dolmen/internal/protocol"
-	"github.com/dolmen-io/dolmen/internal/server/listeners"
 	"github.com/dolmen-io/dolmen/internal/server/selfrepair"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
@@ -29,10 +25,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
-
-// repairPatience is how long a member whose engine does not open asks for a copy. It then tries its
-// engine again, which an operator may have put back.
-const repairPatience = time.Minute
 
 // newRepairer returns the repairer of a disk, or nil if its engine has no files to exchange. The
 // disk's engines then report damage to it. work is snapshots.Reporter.Work.
@@ -45,7 +37,7 @@ func newRepairer(
 		return nil
 	}
 	repairer := selfrepair.New(selfrepair.Config{
-		Logger: lg, IsOn: cfg.SelfRepair,
+		Logger: lg, IsOn: cfg.SelfRepair, WouldForce: func() bool { return start.WouldForce(cfg, fileSystem(cfg)) },
 		Fetcher: snapshots.NewFetcher(snapshots.FetcherConfig{
 			Logger: lg, Client: client, Dir: dir.Directory, Format: format, Verify: verify, Work: work,
 		}),
@@ -60,122 +52,38 @@ func newRepairer(
 	return repairer
 }
 
-// openRepairing is openWith. It first repairs an engine that is known to be damaged, and also one
-// that fails to open. Without a source, it starts on the old engine if that opens.
-func openRepairing(ctx context.Context, cfg *config.Config, lg *zap.Logger, env environment) (*Member, error) {
-	for patience := time.Duration(0); ; patience = repairPatience {
-		obstacle, err := repairIfDue(ctx, cfg, lg, env, patience)
-		if err != nil {
-			return nil, err
-		}
-
-		m, err := openOnce(ctx, cfg, lg, env)
-		due, isDue := errors.AsType[*repairableError](err)
-		switch {
-		case !isDue:
-			return m, err
-		case selfrepair.IsFinal(obstacle):
-			return nil, asDataError(fmt.Errorf("%w; it is not repaired: %w", due.error, obstacle))
-		case ctx.Err() != nil:
-			return nil, errors.Join(ctx.Err(), due.recorded)
-		}
-	}
-}
-
-// repairableError is the error of a start that has failed on a damaged engine, and has recorded
-// that.
-type repairableError struct {
-	error
-	recorded error // wraps selfrepair.ErrDue
-}
-
-// recordFailedStart returns the error of a start, as a repairableError if a repair can overcome it.
-func recordFailedStart(cfg *config.Config, repairer *selfrepair.Repairer, failure error) error {
-	if repairer == nil || !selfrepair.IsDamage(failure) || start.WouldForce(cfg, fileSystem(cfg)) {
-		return failure
-	}
-	recorded := repairer.RecordFailure(failure)
-	if errors.Is(recorded, selfrepair.ErrDue) {
-		return &repairableError{failure, recorded}
-	}
-	return recorded
-}
-
-// repairIfDue repairs the engine if the data directory has a record of damage. obstacle says why
-// the old engine is still in place. After an error the member must not start.
+// repairIfDue is Repairer.RepairIfDue, with the ports and the data directory that it needs.
 func repairIfDue(
 	ctx context.Context, cfg *config.Config, lg *zap.Logger, env environment, patience time.Duration,
 ) (obstacle, err error) {
-	record, _ := datadir.Options{Files: fileSystem(cfg), DataDir: cfg.DataDir}.ReadRepairs() // the repairer warns
-	if record.Damage.Engine == "" && record.Exchange == nil {
+	if !selfrepair.HasWork(datadir.Options{Files: fileSystem(cfg), DataDir: cfg.DataDir}) {
 		return nil, nil
 	}
-
-	// These steps are in the order of assemble.
 	if err := Check(ctx, cfg, CheckOptions{}); err != nil {
 		return nil, err
 	}
-	ports, err := listeners.Bind(cfg, fileSystem(cfg), lg)
-	if err != nil {
-		return nil, asStartError(PartListeners, err)
-	}
-	defer func() { _ = ports.Close() }() // the placeholder may have closed them
-	disk, err := env.disk(ctx, cfg, divideMemory(cfg, env.memory), lg)
-	if err != nil {
-		return nil, asStartError(PartData, err)
-	}
-	defer func() { err = errors.Join(err, disk.Close()) }()
-	if err := ports.LoadCertificates(cfg, env.network); err != nil {
-		return nil, asStartError(PartCertificates, err)
-	}
-
-	client := peers.NewClient(lg, placeholderTimeout, ports.PeerDialer)
-	defer client.CloseIdleConnections()
-	repairer := newRepairer(cfg, lg, disk, client, new(atomic.Int64))
-	if repairer == nil {
-		return nil, nil
-	}
-	if err := repairer.FinishExchange(); err != nil {
-		return nil, asStartError(PartData, err)
-	}
-	if !repairer.IsDamaged() || start.WouldForce(cfg, fileSystem(cfg)) { // a forced member keeps its own data
-		return nil, nil
-	}
-
-	voters, _ := repairer.Fetcher.Dir.ReadVoters() // RepairAtStart reports the error
-	if err := ports.CoverAddresses(cfg, voters.Self.PeerURLs); err != nil {
-		return nil, asStartError(PartCertificates, err)
-	}
-	placeholder := servePlaceholder(ports, newRepairHandlers(repairer))
-	obstacle = repairer.RepairAtStart(ctx, patience)
-	if err := cmp.Or(placeholder.Close(), ctx.Err()); err != nil {
+	var held rollback
+	defer func() { err = errors.Join(err, held.run()) }()
+	if cfg, err = openPortsAndDisk(ctx, cfg, lg, env, &held); err != nil {
 		return nil, err
 	}
-	if errors.Is(obstacle, selfrepair.ErrUnfinished) {
-		return nil, asStartError(PartData, obstacle)
-	}
-	return obstacle, nil
-}
 
-// newRepairHandlers returns the handlers of a member that repairs its engine at a start. The member
-// is alive, and refuses all other requests with a status that makes callers try again.
-func newRepairHandlers(r *selfrepair.Repairer) placeholderHandlers {
-	newMux := func() *http.ServeMux {
-		mux := http.NewServeMux()
-		mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) {
-			http.Error(w, "this member repairs its engine; try again", http.StatusServiceUnavailable)
-		})
-		return mux
-	}
-
-	peer, others := newMux(), newMux()
-	peer.Handle("POST "+peers.TakeOfferPath, peers.HandleCall(r.TakeOffer))
-	others.HandleFunc("GET /livez", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "ok") })
-	others.HandleFunc("GET "+protocol.RepairPath, func(w http.ResponseWriter, _ *http.Request) {
-		const isAdministrator = false                          // the users are in the engine
-		_ = json.NewEncoder(w).Encode(r.Page(isAdministrator)) // the caller may be gone
+	ports := held.listeners
+	client := peers.NewClient(lg, placeholderTimeout, ports.PeerDialer)
+	defer client.CloseIdleConnections()
+	repairer := newRepairer(cfg, lg, held.disk, client, new(atomic.Int64))
+	obstacle, err = repairer.RepairIfDue(ctx, patience, func(peerURLs []string) (io.Closer, error) {
+		if err := ports.CoverAddresses(cfg, peerURLs); err != nil {
+			return nil, asStartError(PartCertificates, err)
+		}
+		held.listeners = nil // the placeholder closes them
+		peer, others := repairer.NewHandlers()
+		return servePlaceholder(ports, placeholderHandlers{httpapi.RefuseBrowsers(peer), others, others}), nil
 	})
-	return placeholderHandlers{peer: httpapi.RefuseBrowsers(peer), metrics: others, client: others}
+	if errors.Is(err, selfrepair.ErrUnfinished) {
+		return nil, asStartError(PartData, err)
+	}
+	return obstacle, err
 }
 
 // isDamaged reports whether the engine is known to be damaged.

@@ -9,7 +9,7 @@
 //	                               for its turn, stops in order, and is opened again (Job)
 //	by the applier, in a value     records it and exits; the next start fetches the copy
 //	that decides the next state
-//	while the engine opens         records it, and fetches the copy (Repairer.RepairAtStart)
+//	while the engine opens         records it, and fetches the copy (Open)
 //
 // A repair must never make things worse:
 //
@@ -68,6 +68,9 @@ type Config struct {
 	Logger  *zap.Logger
 	Fetcher *snapshots.Fetcher
 	IsOn    bool
+
+	// WouldForce reports whether the start forces a new cluster. The member then keeps its own data.
+	WouldForce func() bool
 
 	// State has the settings with which the member loads its state.
 	State state.Config
