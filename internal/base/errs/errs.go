@@ -14,10 +14,12 @@ func IsAny(err error, targets ...error) bool {
 // Reword returns an error that wraps err, and has its text after edit. It returns err itself if
 // that is nil, or if the text stays the same.
 func Reword(err error, edit func(string) string) error {
-	if err == nil || edit(err.Error()) == err.Error() {
-		return err
+	if err != nil {
+		if text := edit(err.Error()); text != err.Error() {
+			return reworded{err, text}
+		}
 	}
-	return reworded{err, edit(err.Error())}
+	return err
 }
 
 type reworded struct {

@@ -296,16 +296,11 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, keys selection) (s
 			r.say(explain(r.findCause(ctx, err))), result.Restored+result.Deleted))}
 	}
 
-	// result.Previous is the revision before the first transaction. Each transaction adds one
-	// revision, so any further one up to result.Revision is from another client.
-	revisionsSpanned := result.Revision - result.Previous
-	othersHaveWritten := revisionsSpanned > int64(result.Transactions)
-
-	// The result page offers to undo all of these revisions, which could also undo the changes of
+	// The result page offers to undo all revisions of the write, which could also undo the changes of
 	// other clients. So pass on how many keys this write has changed. The preview of the undo
 	// compares that with the number of keys that it finds.
 	var ownKeys int64 // 0 turns the comparison off
-	if othersHaveWritten {
+	if result.HasOthersBetween() {
 		ownKeys = int64(result.Restored + result.Deleted)
 	}
 
