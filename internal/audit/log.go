@@ -12,6 +12,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/request"
 )
@@ -223,12 +224,10 @@ func (l *Log) awaitSignal(ctx context.Context, timeout <-chan time.Time, signal 
 	case <-timeout:
 		return ErrStuck
 	case <-l.done:
-		select {
-		case <-signal: // the goroutine may have closed it just before it ended
+		if chans.IsClosed(signal) { // the goroutine may have closed it just before it ended
 			return nil
-		default:
-			return ErrStuck
 		}
+		return ErrStuck
 	}
 }
 
@@ -351,12 +350,7 @@ func (l *Log) notifyWaiters(b *batch, err error) {
 	responses.Send()
 }
 
-func (l *Log) wakeWriter() {
-	select {
-	case l.wake <- struct{}{}:
-	default:
-	}
-}
+func (l *Log) wakeWriter() { chans.Wake(l.wake) }
 
 // queueLine queues the line of r, and reports whether it did. If r is over the limits of its
 // Quota, it is only counted for a summary. Otherwise its line is dropped if the log is closed, and

@@ -3,6 +3,8 @@ package consensus
 import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 )
 
 // A bound proposal can enter the log only in the term in which it was submitted. The terms in a log
@@ -125,8 +127,5 @@ func (l *loop) publishSettled() {
 
 	n.appliedTerm.Store(appliedTerm)
 	n.settledTerm.Store(settledTerm)
-	select {
-	case n.settled <- struct{}{}:
-	default:
-	}
+	chans.Wake(n.settled)
 }

@@ -5,6 +5,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 )
 
 // closedBit of Gate.state says that the gate is closed; the other bits count the calls inside.
@@ -96,12 +98,10 @@ func (f *Failure) RecordError(err error) {
 
 // Err returns the error that stopped the engine, or nil.
 func (f *Failure) Err() error {
-	select {
-	case <-f.failed:
+	if chans.IsClosed(f.failed) {
 		return f.err
-	default:
-		return nil
 	}
+	return nil
 }
 
 // Failed returns a channel that is closed when the engine has stopped.

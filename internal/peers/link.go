@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 	"go.etcd.io/raft/v3/raftpb"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/socket"
 	"github.com/dolmen-io/dolmen/internal/consensus"
@@ -273,12 +274,7 @@ func entryBytes(msgs []*raftpb.Message) (n int) {
 	return n
 }
 
-func (l *link) wakeWriter() {
-	select {
-	case l.wake <- struct{}{}:
-	default:
-	}
-}
+func (l *link) wakeWriter() { chans.Wake(l.wake) }
 
 // writeSome encodes messages from the front of msgs until their frames reach writeBytes or msgs
 // ends. It passes these frames to the connection in one write, and returns the remaining messages.

@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
+
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 )
 
 // A poll is a request that members repeat for as long as they run. Through net/http it passes five
@@ -73,10 +75,8 @@ func acceptPoll(w http.ResponseWriter, r *http.Request, stopping <-chan struct{}
 	if r.Header.Get("Upgrade") != pollProtocol || !isPoll(r.Method, r.URL.Path) || r.ContentLength != 0 {
 		return nil
 	}
-	select {
-	case <-stopping:
+	if chans.IsClosed(stopping) {
 		return nil
-	default:
 	}
 
 	conn, _, err := http.NewResponseController(w).Hijack()

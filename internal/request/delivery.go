@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 )
 
 const (
@@ -108,12 +110,7 @@ func (r *Reservation) EndDelivery() {
 }
 
 // requestChecks wakes Run to check for slow clients. It does not block.
-func (d *deliveries) requestChecks() {
-	select {
-	case d.newWaiter <- struct{}{}:
-	default:
-	}
-}
+func (d *deliveries) requestChecks() { chans.Wake(d.newWaiter) }
 
 // EndedDeliveries returns how many responses Run has ended.
 func (b *Budget) EndedDeliveries() int64 { return b.deliveries.ended.Load() }

@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 )
 
@@ -451,12 +452,7 @@ func (p *purger) countWritten(ents []*raftpb.Entry) {
 }
 
 // wakeUp wakes the purger's goroutine. It does not block.
-func (p *purger) wakeUp() {
-	select {
-	case p.wake <- struct{}{}:
-	default:
-	}
-}
+func (p *purger) wakeUp() { chans.Wake(p.wake) }
 
 // releaseUpTo requests the deletion of the segments that hold only entries at or below index.
 func (p *purger) releaseUpTo(index uint64) {

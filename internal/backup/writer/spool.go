@@ -16,6 +16,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 )
@@ -173,10 +174,7 @@ func (s *Spool) Add(t Turn) {
 
 	// Wake Run only when the queue crosses the threshold.
 	if before < wakeBytes && before+size >= wakeBytes {
-		select {
-		case s.wake <- struct{}{}:
-		default:
-		}
+		chans.Wake(s.wake)
 	}
 }
 
@@ -245,10 +243,7 @@ func (s *Spool) write(selected selection) {
 	// not count.
 	segmentBytes := int(s.store.fileBytes) // a segment is as large as a file of the spool
 	if s.store.recent.bytes-s.store.recent.chunkBytes >= segmentBytes {
-		select {
-		case s.ready <- struct{}{}:
-		default:
-		}
+		chans.Wake(s.ready)
 	}
 }
 

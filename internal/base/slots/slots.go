@@ -28,6 +28,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/machine"
 )
 
@@ -252,10 +253,7 @@ func (g *governor) widen() {
 	}
 
 	// Setting the slots can block, so run does it. It needs the caller's slot for that.
-	select {
-	case g.wake <- struct{}{}:
-	default:
-	}
+	chans.Wake(g.wake)
 	runtime.Gosched()
 }
 

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 )
 
 // Compact implements engine.Compactor. It compacts all data to reclaim space, and blocks until that
@@ -53,12 +55,8 @@ func (e *Engine) startCompaction() *compaction {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 
-	if c := e.mu.compact; c != nil {
-		select {
-		case <-c.done: // the previous compaction has ended, so a new one begins below
-		default:
-			return c
-		}
+	if c := e.mu.compact; c != nil && !chans.IsClosed(c.done) {
+		return c
 	}
 
 	// Pebble panics if the scheduler starts a compaction that is already cancelled. Close cancels
@@ -280,10 +278,8 @@ func (s *scheduler) compactionEnded(err error) {
 
 // TrySchedule implements pebble.CompactionScheduler.
 func (s *scheduler) TrySchedule() (bool, pebble.CompactionGrantHandle) {
-	select {
-	case <-s.closed:
+	if chans.IsClosed(s.closed) {
 		return false, nil
-	default:
 	}
 
 	isGranted := s.acquireSlot()
@@ -294,12 +290,7 @@ func (s *scheduler) TrySchedule() (bool, pebble.CompactionGrantHandle) {
 }
 
 // UpdateGetAllowedWithoutPermission implements pebble.CompactionScheduler.
-func (s *scheduler) UpdateGetAllowedWithoutPermission() {
-	select {
-	case s.wake <- struct{}{}:
-	default:
-	}
-}
+func (s *scheduler) UpdateGetAllowedWithoutPermission() { chans.Wake(s.wake) }
 
 // Unregister implements pebble.CompactionScheduler. Pebble calls it when it closes an open
 // database. After it, the scheduler calls no method of the database.

@@ -14,6 +14,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/engine"
 )
@@ -283,10 +284,8 @@ func (e *Engine) Compact() error {
 	C.rocksdb_compactoptions_set_exclusive_manual_compaction(options, 0)
 	C.rocksdb_compact_range_opt(e.db, options, nil, 0, nil, 0) // without bounds, it compacts all keys
 
-	select {
-	case <-e.closing: // Close may have ended the compaction early
+	if chans.IsClosed(e.closing) { // Close may have ended the compaction early
 		return fmt.Errorf("rocksdb: compact: %w", engine.ErrClosed)
-	default:
 	}
 	// The C API does not return the error of the compaction. So check whether an error has stopped
 	// RocksDB.

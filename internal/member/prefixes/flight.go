@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/prefix"
 	"github.com/dolmen-io/dolmen/internal/request"
@@ -148,10 +149,7 @@ func (fl *Flight) End(outcome Outcome) {
 
 		// The room stays taken, or a client could pass any number of writes by canceling them.
 		f.mu.unsettled[c.lane] = f.mu.unsettled[c.lane].plus(c.load)
-		select {
-		case f.settleDue <- struct{}{}:
-		default:
-		}
+		chans.Wake(f.settleDue)
 	}
 }
 

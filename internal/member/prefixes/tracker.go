@@ -21,6 +21,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -103,12 +104,7 @@ func (t *Tracker) LoadRules() {
 func (t *Tracker) Due() <-chan struct{} { return t.due }
 
 // Wake makes the tracker check whether it must count anew.
-func (t *Tracker) Wake() {
-	select {
-	case t.due <- struct{}{}:
-	default:
-	}
-}
+func (t *Tracker) Wake() { chans.Wake(t.due) }
 
 // StateReplaced drops all counts. The applier calls it after a snapshot has replaced the state.
 func (t *Tracker) StateReplaced() {
