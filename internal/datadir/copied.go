@@ -430,18 +430,7 @@ func (w *progressWriter) start(stampLog func() (keepsTimes bool, err error)) {
 
 	ctx, cancel := context.WithCancel(context.Background())
 	w.cancel = cancel
-	w.loop.Go(func() {
-		ticker := deadline.NewTicker(progressWriteInterval)
-		defer ticker.Stop()
-		for {
-			select {
-			case <-ctx.Done():
-				return
-			case <-ticker.C:
-				w.writeCurrent()
-			}
-		}
-	})
+	w.loop.Go(func() { deadline.Every(ctx, progressWriteInterval, func(time.Time) { w.writeCurrent() }) })
 }
 
 // writeCurrent writes the current index to PROGRESS, if anything has changed. After an error the

@@ -157,13 +157,9 @@ func (f *Flusher) awaitRoom(ctx context.Context) bool {
 	if f.policy.AreFilesGone == nil || !f.policy.AreFilesGone() { // the disk monitor logs that loss
 		f.lg.Warn("the disk has no room for a flush of the engine, which waits until there is some; free some space")
 	}
-	ticker := time.NewTicker(roomPoll)
-	defer ticker.Stop()
 	for !f.hasRoom() {
-		select {
-		case <-ctx.Done():
+		if !deadline.Sleep(ctx, roomPoll) {
 			return false
-		case <-ticker.C:
 		}
 	}
 	return true

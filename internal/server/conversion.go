@@ -182,10 +182,8 @@ func (n *network) watchOldPeers(ctx context.Context, role *member.Role) error {
 	}
 
 	for n.disk.IsConversionPending() || isOldCluster() {
-		select {
-		case <-ctx.Done():
+		if !deadline.Sleep(ctx, oldPeersInterval) {
 			return nil
-		case <-time.After(oldPeersInterval):
 		}
 
 		others := start.AskVersions(ctx, n.Client, n.id, n.appliedMembers())

@@ -8,6 +8,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/base/slots"
 	"github.com/dolmen-io/dolmen/internal/config"
@@ -88,10 +89,8 @@ func (r *localCopy) awaitMembership(ctx context.Context) bool {
 			return true
 		}
 
-		select {
-		case <-ctx.Done():
+		if !deadline.Sleep(ctx, membershipPoll) {
 			return false
-		case <-time.After(membershipPoll):
 		}
 	}
 }

@@ -255,12 +255,7 @@ func (p *publisher) awaitRetry(ctx context.Context, task string, err error) bool
 			telemetry.WaitsFor("the leader, to "+task))
 	}
 
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(proposeRetryDelay):
-		return true
-	}
+	return deadline.Sleep(ctx, proposeRetryDelay)
 }
 
 // describeQuorum returns what a member without a leader waits for.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -15,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
@@ -268,9 +268,7 @@ func (s leaseServer) renewOnce(ctx context.Context, r *pb.LeaseKeepAliveRequest)
 			return &grantResponse{header: s.member.Header(), revision: revision, lease: renewed}, nil
 		}
 
-		select {
-		case <-time.After(lease.RenewalRetry):
-		case <-ctx.Done():
+		if !deadline.Sleep(ctx, lease.RenewalRetry) {
 			return nil, ctx.Err()
 		}
 	}

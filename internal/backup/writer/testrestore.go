@@ -12,6 +12,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/protocol"
@@ -122,16 +123,10 @@ const (
 
 // Run runs a test restore whenever one is due, until ctx ends.
 func (d *RestoreTester) Run(ctx context.Context) error {
-	for {
-		timer := time.NewTimer(d.choosePause())
-		select {
-		case <-ctx.Done():
-			timer.Stop()
-			return nil
-		case <-timer.C:
-		}
+	for deadline.Sleep(ctx, d.choosePause()) {
 		d.step(ctx, time.Now())
 	}
+	return nil
 }
 
 // choosePause returns how long to wait before the next step. The time is random, so that members do

@@ -17,6 +17,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
 
 // Memory is how much memory a process may use, in bytes. A field is 0 if its value is unknown.
@@ -350,9 +352,7 @@ func (c *collector) collect(ctx context.Context) error {
 	}
 
 	// Wait out the pause after the previous collection.
-	select {
-	case <-time.After(time.Until(c.next)):
-	case <-ctx.Done():
+	if !deadline.Sleep(ctx, time.Until(c.next)) {
 		return ctx.Err()
 	}
 

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/base/chans"
+	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/prefix"
 	"github.com/dolmen-io/dolmen/internal/request"
@@ -324,10 +325,8 @@ func (t *Tracker) RunSettler(ctx context.Context, barrier func(context.Context) 
 
 		loads := f.takeUnsettled()
 		for len(loads) > 0 && barrier(ctx) != nil {
-			select {
-			case <-ctx.Done():
+			if !deadline.Sleep(ctx, settleRetry) {
 				return nil
-			case <-time.After(settleRetry):
 			}
 		}
 		f.releaseAll(loads)
