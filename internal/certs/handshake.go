@@ -2,6 +2,7 @@ package certs
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -67,10 +68,7 @@ func (s *Store) ServerConfig(checkAddress bool, protocols ...string) *tls.Config
 
 // baseConfig returns the part of the TLS configuration that is the same for servers and clients.
 func (s *Store) baseConfig() *tls.Config {
-	lowest := s.cfg.MinVersion
-	if lowest == 0 {
-		lowest = tls.VersionTLS12
-	}
+	lowest := cmp.Or(s.cfg.MinVersion, tls.VersionTLS12)
 	return &tls.Config{
 		MinVersion:   lowest,
 		MaxVersion:   s.cfg.MaxVersion,

@@ -2,6 +2,7 @@ package config
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -78,8 +79,7 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 		given[o.Name] = true
 		c.File.noteUnquoted(o, raw, notices)
 		if err := o.setFromFile(raw); err != nil {
-			var bad *FileURLError
-			if errors.As(err, &bad) {
+			if _, ok := errors.AsType[*FileURLError](err); ok {
 				return given, err // its text already names the key
 			}
 			return given, fmt.Errorf("configuration file %s: %s: %w", path, o.key, err)
@@ -93,9 +93,7 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 	}
 
 	// In a file, a validity of 0 selects the default of one year.
-	if c.SelfSignedCertValidity == 0 {
-		c.SelfSignedCertValidity = 1
-	}
+	c.SelfSignedCertValidity = cmp.Or(c.SelfSignedCertValidity, 1)
 
 	// Discovery and --join find the other members, and cannot be combined with InitialCluster.
 	// Clear its default value, so that it is not taken for a conflicting setting.

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -127,9 +128,7 @@ func (g *FeatureGates) Set(text string) error {
 		g.set = parsed
 		return nil
 	}
-	for name, on := range parsed {
-		g.set[name] = on
-	}
+	maps.Copy(g.set, parsed)
 	return nil
 }
 

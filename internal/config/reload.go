@@ -47,9 +47,7 @@ func (c *Config) LiveSettings() (live.Settings, error) {
 		MaxResponseBytes: c.MaxResponseBytes,
 		Backup:           c.Backup,
 	}
-	if s.QuotaBytes == 0 {
-		s.QuotaBytes = defaultQuota
-	}
+	s.QuotaBytes = cmp.Or(s.QuotaBytes, defaultQuota)
 	return s, nil
 }
 
@@ -332,10 +330,7 @@ func replaceDefaultHost(advertised *[]url.URL, defaults, listen []url.URL, addre
 // InitialClusterFromName returns the value of --initial-cluster for a cluster of only this member,
 // with its advertised peer URLs.
 func (c *Config) InitialClusterFromName() string {
-	name := c.Name
-	if name == "" {
-		name = defaultName
-	}
+	name := cmp.Or(c.Name, defaultName)
 	text := ""
 	for i, u := range c.AdvertisePeerURLs {
 		if i > 0 {

@@ -177,8 +177,7 @@ func WithAdvice(err error) error {
 // WithoutAdvice returns the first error in the tree of err to which WithAdvice has added advice,
 // or err if there is none. The advice is meant for a running member, and a restore has none.
 func WithoutAdvice(err error) error {
-	var advised advisedError
-	if errors.As(err, &advised) {
+	if advised, ok := errors.AsType[advisedError](err); ok {
 		return errors.Unwrap(advised.error)
 	}
 	return err

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"net/netip"
 	"strings"
@@ -169,9 +170,7 @@ func (c *Client) sendRequest(ctx context.Context, url string, q peerRequest) (re
 	if err != nil {
 		return response{}, fmt.Errorf("ask another member: %w", err)
 	}
-	for name, values := range q.header {
-		req.Header[name] = values
-	}
+	maps.Copy(req.Header, q.header)
 
 	res, err := c.http.Do(req)
 	if err != nil {

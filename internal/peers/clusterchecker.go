@@ -1,6 +1,7 @@
 package peers
 
 import (
+	"maps"
 	"net/http"
 	"sync"
 	"sync/atomic"
@@ -58,11 +59,7 @@ func (cc *clusterChecker) logDue(subject string) bool {
 
 	// Forget the subjects whose interval has passed, so that they can be logged again.
 	now := cc.now()
-	for other, at := range cc.mu.logged {
-		if now.Sub(at) >= mismatchLogInterval {
-			delete(cc.mu.logged, other)
-		}
-	}
+	maps.DeleteFunc(cc.mu.logged, func(_ string, at time.Time) bool { return now.Sub(at) >= mismatchLogInterval })
 
 	// When the map is full, new subjects are all treated as "", so they share one log line.
 	if _, found := cc.mu.logged[subject]; !found && len(cc.mu.logged) >= maxMismatchLogs {

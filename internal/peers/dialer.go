@@ -17,6 +17,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
+	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/base/socket"
 	"github.com/dolmen-io/dolmen/internal/certs"
 )
@@ -84,8 +85,7 @@ func (d *Dialer) connect(ctx context.Context, network, address string, timeout t
 
 // isUnusableSource reports whether a connection attempt has failed because of its local address.
 func isUnusableSource(err error) bool {
-	var otherFamily *net.AddrError
-	return errors.Is(err, syscall.EADDRNOTAVAIL) || errors.Is(err, syscall.EINVAL) || errors.As(err, &otherFamily)
+	return errs.IsAny(err, syscall.EADDRNOTAVAIL, syscall.EINVAL) || errors.As(err, new(*net.AddrError))
 }
 
 // secure makes the TLS handshake on a connection to address, with the certificate files as they are

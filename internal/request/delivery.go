@@ -2,6 +2,7 @@ package request
 
 import (
 	"context"
+	"maps"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -192,11 +193,7 @@ func (d *deliveries) endSlow(paces map[*Reservation]*pace) (ended int64) {
 	}
 
 	// Forget the responses that have left the list.
-	for reservation := range paces {
-		if !inList[reservation] {
-			delete(paces, reservation)
-		}
-	}
+	maps.DeleteFunc(paces, func(r *Reservation, _ *pace) bool { return !inList[r] })
 	return ended
 }
 

@@ -159,8 +159,7 @@ func (s *State) applyEntry(result *ApplyResult, e *Entry, req *pb.InternalRaftRe
 	overQuota := s.cfg.Quota != nil && ExceedsQuota(s.chargedBytes(), EstimateCost(req), s.cfg.Quota())
 	answer, err := s.applyRequest(req)
 	if err != nil {
-		var fatal fatalError
-		if errors.As(err, &fatal) {
+		if fatal, ok := errors.AsType[fatalError](err); ok {
 			return fatal.error
 		}
 		answer = request.Result{Err: err, Revision: s.store.CurrentRevision()}

@@ -56,8 +56,7 @@ func (e *readError) Error() string { return e.err.Error() }
 func (e *readError) Unwrap() error { return e.err }
 
 func isReadError(err error) bool {
-	var failed *readError
-	return errors.As(err, &failed)
+	return errors.As(err, new(*readError))
 }
 
 // reader reads the records of a segment in order. It follows the same rules as decoder.decodeRecord

@@ -3,6 +3,7 @@
 package httpapi
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -188,12 +189,8 @@ func onlyMethod(method string, next http.HandlerFunc) http.Handler {
 func serveVersion(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) {
 		v := cfg.Versions()
-		if v.Cluster == "" {
-			v.Cluster = "not_decided"
-		}
-		if v.Storage == "" {
-			v.Storage = "unknown"
-		}
+		v.Cluster = cmp.Or(v.Cluster, "not_decided")
+		v.Storage = cmp.Or(v.Storage, "unknown")
 		body, _ := json.Marshal(v) // strings always encode
 		w.Header().Set("Content-Type", "application/json")
 		_, _ = w.Write(body) // it fails only if the client has gone

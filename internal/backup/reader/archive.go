@@ -233,8 +233,7 @@ func (a *Archive) replayState(
 // the same state by all clocks.
 func (a *Archive) plan(ctx context.Context, at when.When, choice archive.Choice) (*archive.Plan, error) {
 	plan, err := a.readPlan(ctx, at, choice)
-	var ambiguous *archive.AmbiguousError
-	if errors.As(err, &ambiguous) {
+	if ambiguous, ok := errors.AsType[*archive.AmbiguousError](err); ok {
 		switch same, failed := replay.LocateCandidates(ctx, a.replayOptions(nil, ""), ambiguous); {
 		case failed != nil:
 			return nil, a.explainDamage(ambiguous.Candidates[0].Timeline, failed)

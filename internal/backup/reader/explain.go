@@ -25,8 +25,7 @@ type Call interface {
 // archive lacks the state but can restore an earlier one, the result suggests --allow-missing.
 // It also names other timelines that have the state. Other errors are returned unchanged.
 func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choice archive.Choice) error {
-	var ambiguous *archive.AmbiguousError
-	if errors.As(err, &ambiguous) {
+	if ambiguous, ok := errors.AsType[*archive.AmbiguousError](err); ok {
 		// There are two causes: the members' clocks disagreed at the wanted time, or several
 		// clusters or timelines have the state. Only in the first case do candidates have a Plan.
 		if isAboutClocks := ambiguous.Candidates[0].Plan != nil; isAboutClocks {
@@ -159,8 +158,7 @@ func (a *Archive) nameState(state string) (flag, value string) {
 // explainDamage completes the error for a damaged segment, or for data that differs from a
 // member's, with the last state that can be restored.
 func (a *Archive) explainDamage(timeline string, err error) error {
-	var difference *replay.DifferenceError
-	if errors.As(err, &difference) {
+	if difference, ok := errors.AsType[*replay.DifferenceError](err); ok {
 		return a.explainDifference(timeline, difference, err)
 	}
 	var damaged *replay.ObjectError

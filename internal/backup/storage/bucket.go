@@ -422,12 +422,10 @@ func (b *bucket) classify(err error) (text string, kind error) {
 
 // describeNetworkError returns the text for a request to which no S3 server has answered.
 func (b *bucket) describeNetworkError(err error) string {
-	var answer answerError
-	if errors.As(err, &answer) {
+	if answer, ok := errors.AsType[answerError](err); ok {
 		return fmt.Sprintf("the answer of %s %v", b.client.EndpointURL().Host, answer)
 	}
-	var authority x509.UnknownAuthorityError
-	if errors.As(err, &authority) {
+	if _, ok := errors.AsType[x509.UnknownAuthorityError](err); ok {
 		return fmt.Sprintf("the certificate of %s is signed by an unknown authority; give its CA file",
 			b.client.EndpointURL().Host)
 	}

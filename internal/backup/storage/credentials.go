@@ -76,11 +76,9 @@ func (c *credentialsFile) Retrieve() (credentials.Value, error) {
 func (c *credentialsFile) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
 	value, err := c.FileAWSCredentials.RetrieveWithCredContext(cc)
 
-	var inFile *fs.PathError
-	var inProgram *exec.ExitError
-	var noProgram *exec.Error
 	// These errors quote only names and an exit status.
-	isSafe := errors.As(err, &inFile) || errors.As(err, &inProgram) || errors.As(err, &noProgram) ||
+	isSafe := errors.As(err, new(*fs.PathError)) || errors.As(err, new(*exec.ExitError)) ||
+		errors.As(err, new(*exec.Error)) ||
 		errors.As(err, new(*url.Error))
 	if err != nil && !isSafe {
 		err = errors.New(

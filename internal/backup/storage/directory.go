@@ -295,8 +295,7 @@ func (d *directory) explain(operation, name string, err error) error {
 	}
 
 	// The message below names the path, so drop the path from the cause.
-	var pathErr *fs.PathError
-	if errors.As(err, &pathErr) {
+	if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
 		err = pathErr.Err
 	}
 	return fmt.Errorf("%s %s: %w: %w", operation, path, kind, err)

@@ -12,6 +12,7 @@ import (
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -145,12 +146,7 @@ func readCgroupMounts(fsys fs.FS) (all []cgroupMount) {
 
 // hasController reports whether a hierarchy of version 1 belongs to the controller.
 func (m cgroupMount) hasController(controller string) bool {
-	for option := range strings.SplitSeq(m.options, ",") {
-		if option == controller {
-			return true
-		}
-	}
-	return false
+	return slices.Contains(strings.Split(m.options, ","), controller)
 }
 
 // relativePath returns the path of the process's group relative to the top of the mount, which is

@@ -148,8 +148,7 @@ func (c *Client) FindMembers(
 		if NeedsOtherLogin(err) {
 			refusal = fmt.Errorf("asking %s: %w", u, err)
 		}
-		var cause syscall.Errno
-		if errors.As(err, &cause) {
+		if cause, ok := errors.AsType[syscall.Errno](err); ok {
 			err = cause // the short text, such as "connection refused"
 		}
 		causes = append(causes, fmt.Sprintf("%s (%v)", u, err))

@@ -468,8 +468,7 @@ func (c *Client) readMetrics(ctx context.Context, url string, a *diagnosis.Answe
 	defer panics.Catch(&err)
 
 	resp, err := c.send(ctx, http.MethodGet, url+"/metrics", nil)
-	var invalid x509.CertificateInvalidError
-	if errors.As(err, &invalid) {
+	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok {
 		a.CertificateEnd = invalid.Cert.NotAfter
 	}
 	if err != nil {

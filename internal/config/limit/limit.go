@@ -90,11 +90,7 @@ func (r *RateLimiter) AllowOrDelay(client string, now time.Time, perSecond int) 
 // forgetIdle removes the clients whose buckets are full. They are treated like new clients, so
 // nothing is lost.
 func (r *RateLimiter) forgetIdle(now time.Time) {
-	for client, full := range r.mu.full {
-		if !full.After(now) {
-			delete(r.mu.full, client)
-		}
-	}
+	maps.DeleteFunc(r.mu.full, func(_ string, full time.Time) bool { return !full.After(now) })
 }
 
 // Slots counts things of one kind that clients have, such as connections. The zero value is ready

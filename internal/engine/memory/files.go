@@ -75,12 +75,7 @@ func (c *chain) lastFile() checkpointFile {
 
 // containsFile reports whether the chain has the checkpoint file with this number.
 func (c *chain) containsFile(number uint64) bool {
-	for _, f := range c.files {
-		if f.number == number {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(c.files, func(f checkpointFile) bool { return f.number == number })
 }
 
 // estimateFullBytes estimates the size of a full checkpoint of v, in bytes. It assumes the

@@ -16,6 +16,7 @@
 package diskspace
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -420,10 +421,7 @@ func (m *Monitor) CheckAll() error {
 // Problems names the members whose disks are not DiskAmple, this one included.
 func (m *Monitor) Problems() (all []string) {
 	m.EachLevel(func(member membership.Member, level Level) {
-		name := member.Name
-		if name == "" {
-			name = types.ID(member.ID).String()
-		}
+		name := cmp.Or(member.Name, types.ID(member.ID).String())
 		if level != DiskAmple {
 			all = append(all, level.describe("member "+name, m.cause(member.ID)))
 		}

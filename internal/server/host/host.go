@@ -14,6 +14,7 @@ package host
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -130,9 +131,7 @@ const noUser = "none"
 func (b *Browser) Configure(cfg *clientv3.Config) {
 	if !slices.Contains(b.member.URLs, cfg.Endpoints[0]) {
 		cfg.TLS, cfg.Username, cfg.Password = b.member.TLS(), "", ""
-		if cfg.Token == "" {
-			cfg.Token = noUser
-		}
+		cfg.Token = cmp.Or(cfg.Token, noUser)
 		return
 	}
 	cfg.DialOptions = append(cfg.DialOptions, b.member.Listener.DialOptions()...)

@@ -212,7 +212,7 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 		notListed := fmt.Errorf(
 			"%w %q in SRV records: %s has %s, and none of them is at the addresses of --initial-advertise-peer-urls=%s; "+
 				"correct the records or the URLs",
-			ErrNotListed, q.Name, q.Domain, cluster, joinURLs(q.Advertised))
+			ErrNotListed, q.Name, q.Domain, cluster, types.URLs(q.Advertised))
 		if failure := errors.Join(failures...); failure != nil {
 			return "", fmt.Errorf("%w: %w", notListed, failure)
 		}
@@ -262,14 +262,6 @@ func (q srvQuery) nameMembers(groups [][]srvRecord) (members []string, listedOwn
 		}
 	}
 	return members, listedOwnURLs
-}
-
-func joinURLs(urls []url.URL) string {
-	list := make([]string, 0, len(urls))
-	for _, u := range urls {
-		list = append(list, u.String())
-	}
-	return strings.Join(list, ",")
 }
 
 // advertisedURL is a peer URL of this member with the addresses of its host.

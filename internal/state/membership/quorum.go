@@ -2,6 +2,7 @@ package membership
 
 import (
 	"errors"
+	"maps"
 	"slices"
 )
 
@@ -194,11 +195,7 @@ func (c *Confirmations) Add(from uint64, members []Member) (confirmed []uint64) 
 		return nil
 	}
 
-	for id := range c.confirmedBy {
-		confirmed = append(confirmed, id)
-	}
-	slices.Sort(confirmed)
-	return confirmed
+	return slices.Sorted(maps.Keys(c.confirmedBy))
 }
 
 // Ran returns the members that have run before, as reported by the others.

@@ -116,8 +116,7 @@ func Failure(err error) error {
 
 // StatusOf returns the status of an error that has one of its own, otherwise StatusFailed.
 func StatusOf(err error) int {
-	var exit *ExitError
-	if errors.As(err, &exit) {
+	if exit, ok := errors.AsType[*ExitError](err); ok {
 		return exit.Status
 	}
 	if errors.As(err, new(when.AmbiguousError)) {

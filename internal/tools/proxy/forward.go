@@ -1,6 +1,7 @@
 package proxy
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -330,9 +331,7 @@ type longLivedConn struct {
 // newLongLivedConn returns a longLivedConn that forwards calls to members. A timeout of 0 means
 // openTimeout.
 func newLongLivedConn(members grpc.ClientConnInterface, timeout time.Duration, log *zap.Logger) *longLivedConn {
-	if timeout == 0 {
-		timeout = openTimeout
-	}
+	timeout = cmp.Or(timeout, openTimeout)
 	seldom := func(core zapcore.Core) zapcore.Core { return zapcore.NewSamplerWithOptions(core, warnInterval, 1, 0) }
 	return &longLivedConn{members: members, timeout: timeout, log: log.WithOptions(zap.WrapCore(seldom))}
 }

@@ -112,8 +112,7 @@ func isUnusableCertificate(err error) bool {
 // logConfigError logs why the configuration is refused. The log lines are etcd's, because tools
 // look for them.
 func logConfigError(lg *zap.Logger, err error) {
-	var shadowed *config.ShadowedError
-	if errors.As(err, &shadowed) {
+	if shadowed, ok := errors.AsType[*config.ShadowedError](err); ok {
 		logFatal(lg, shadowed.Error(), zap.String("environment-variable", shadowed.Variable))
 		return
 	}

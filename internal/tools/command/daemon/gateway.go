@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -81,9 +82,7 @@ func (f *gatewayFlags) run(ctx context.Context, lg *zap.Logger, hasEndpoints boo
 	if f.retryDelay < 0 {
 		return fmt.Errorf("--retry-delay=%v must not be negative", f.retryDelay)
 	}
-	if f.retryDelay == 0 {
-		f.retryDelay = defaultRetryDelay
-	}
+	f.retryDelay = cmp.Or(f.retryDelay, defaultRetryDelay)
 
 	targets, err := f.forwardTargets(ctx, lg, hasEndpoints)
 	if err != nil {

@@ -55,8 +55,7 @@ func RunEtcdutl(p *command.Process) int {
 // ReportEtcdutlError prints the error of one of etcdutl's commands, and returns the exit status.
 func ReportEtcdutlError(p *command.Process, err error) int {
 	fmt.Fprintln(p.Stderr, "Error:", err)
-	var exit *command.ExitError
-	if errors.As(err, &exit) {
+	if exit, ok := errors.AsType[*command.ExitError](err); ok {
 		return exit.Status
 	}
 	return command.StatusFailed

@@ -83,8 +83,7 @@ func explainLogin(err error) error {
 // explainEndpoints returns the error of the console for endpoints at which no member answers. It
 // passes other errors on.
 func explainEndpoints(err error) error {
-	var dead *remote.UnreachableError
-	if errors.As(err, &dead) {
+	if dead, ok := errors.AsType[*remote.UnreachableError](err); ok {
 		return &console.EndpointError{Endpoints: dead.Endpoints}
 	}
 	return err
