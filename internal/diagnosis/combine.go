@@ -112,7 +112,6 @@ func (c *Cluster) foldSilentAddresses() {
 func (a *Answer) complete() {
 	if a.Page != nil {
 		a.ID, a.Cluster, a.Term = a.Page.Member, a.Page.Cluster, a.Page.Term
-		a.Top = cmp.Or(a.Top, a.Page.Top)
 		// A member that forwards reads does not count as serving. Its clients notice nothing, but a
 		// member forwards only if it has a problem, such as a full disk.
 		if a.Page.Forwards && a.Serves {
@@ -236,7 +235,7 @@ func (m *Member) mergeAnswer(a Answer) {
 
 	// An address without TLS may have got no credentials, and then has told less.
 	if m.Page != nil && m.Page.Members == nil && a.Page != nil {
-		m.Page, m.Top = a.Page, a.Top
+		m.Page = a.Page
 	}
 
 	m.Serves = servesAtAnyAddress

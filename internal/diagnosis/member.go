@@ -11,7 +11,6 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Answer is what a member says at one address.
@@ -49,9 +48,8 @@ type Answer struct {
 	// List has the members of the cluster, as this member knows them. It is nil if they are
 	// unknown.
 	List    []*pb.Member         `json:"-"`
-	Page    *protocol.StatusPage `json:"-"` // nil for members of etcd and of older versions
+	Page    *protocol.StatusPage `json:"-"` // nil for etcd members
 	Metrics Metrics              `json:"-"`
-	Top     *telemetry.TopPage   `json:"-"` // nil without the permission to see it
 	// knownIDs is the result of findKnownIDs, which is needed for each pair of answers.
 	knownIDs map[types.ID]bool
 	// CertificateEnd is when the certificate of this address expires, zero without TLS.
@@ -88,13 +86,13 @@ func (a *Answer) hasTLSMismatch() bool {
 	}, a.Error)
 }
 
+// page returns the member's status page, or an empty one. The caller must not modify it.
+func (a *Answer) page() *protocol.StatusPage { return cmp.Or(a.Page, &noPage) }
+
+var noPage protocol.StatusPage
+
 // Site returns the member's view of the sites, nil if it has told none.
-func (a *Answer) Site() *protocol.SitePage {
-	if a.Page == nil {
-		return nil
-	}
-	return a.Page.Site
-}
+func (a *Answer) Site() *protocol.SitePage { return a.page().Site }
 
 // Member is a member of a cluster. Its values come from its own answer and from those of other
 // members.

@@ -290,8 +290,8 @@ func pageMishaps() []change {
 			m.set("etcd_server_leader_changes_seen_total", 3)
 		}},
 		{"flood", func(m *actor) {
-			m.Top = &telemetry.TopPage{Report: &telemetry.Report{Clients: make([]telemetry.NameStats, 1)}}
-			m.Top.Clients[0].Name, m.Top.Clients[0].Requests = "app", 1e6
+			m.Page.Top = &telemetry.TopPage{Report: &telemetry.Report{Clients: make([]telemetry.NameStats, 1)}}
+			m.Page.Top.Clients[0].Name, m.Page.Top.Clients[0].Requests = "app", 1e6
 		}},
 	}
 }

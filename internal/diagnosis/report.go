@@ -146,7 +146,7 @@ func (c *Caller) placeholders(
 	cluster *Cluster, f Finding, quote func(string) string,
 ) *strings.Replacer {
 	m := f.Member
-	busiestClient := m.Top.MostFrequentClient().Name
+	busiestClient := m.page().Top.MostFrequentClient().Name
 
 	flags, addedUserFlag := c.flagsForCommands(cluster)
 	contact := cmp.Or(cluster.Contact(), &Member{}) // an empty member if none answers

@@ -134,7 +134,7 @@ func (m *actor) answer() Answer {
 	a := m.Answer
 	a.Page.Member = m.ID
 	if m.runsEtcd {
-		a.Page, a.Top, a.Build = nil, nil, strings.Replace(a.Build, "v1.", "etcd 3.", 1)
+		a.Page, a.Build = nil, strings.Replace(a.Build, "v1.", "etcd 3.", 1)
 		maps.DeleteFunc(a.Metrics, func(name string, _ *dto.MetricFamily) bool {
 			return strings.HasPrefix(name, "dolmen_")
 		})

@@ -151,7 +151,7 @@ func accessChecks() []SecurityCheck {
 			Key: key, Sentence: sentence, Page: "security.md#stricter-than-etcd",
 			Advice: setStrict,
 			told:   bySettings(func(s protocol.Settings) bool { return s["strict-security"] == "" }),
-			seen:   func(m *Member) protocol.Exposure { return seenOpenIf(m.isOlder()) },
+			seen:   func(m *Member) protocol.Exposure { return seenOpenIf(m.isEtcd()) },
 		}
 	}
 
@@ -166,9 +166,7 @@ func accessChecks() []SecurityCheck {
 
 	emptyLogin := strict("empty-passwords", "a login with an empty password can succeed")
 	emptyLogin.Page, emptyLogin.Advice = "users.md#certificates-as-users", "Run the present Dolmen"
-	emptyLogin.told = func(_ *Cluster, _ *Member, s protocol.Settings, f *protocol.SecurityFacts) protocol.Exposure {
-		return openIf(s["strict-security"] == "" && !f.RefusesEmptyPasswords)
-	}
+	emptyLogin.told = bySettings(func(protocol.Settings) bool { return false }) // Dolmen always refuses it
 
 	return []SecurityCheck{
 		{
@@ -273,14 +271,6 @@ func (c *Cluster) clearTextExposure(m *Member) protocol.Exposure {
 	return protocol.Unknown
 }
 
-// isOlder reports whether the member has answered, and runs a program without SecurityFacts.
-func (m *Member) isOlder() bool {
-	if m.Page != nil {
-		return m.Page.Settings != nil && m.Page.Security == nil
-	}
-	return m.Build != "" && m.Unread == ""
-}
-
 // TellsSecurity reports whether the member has told its SecurityFacts and its settings.
 func (m *Member) TellsSecurity() bool {
 	return m.Page != nil && m.Page.Security != nil && m.Page.Settings[m.ID] != nil
@@ -369,14 +359,14 @@ func (c *Cluster) ExplainUnknown(m *Member) string {
 	case m.Error != "":
 		return "it does not answer (" + m.Error + "). Start it, or correct --endpoints"
 	case m.TellsSecurity() && m.keyFileExposure() == protocol.Unknown:
-		return "it does not tell the mode of its cluster key. Check that file yourself, or upgrade the member"
+		return "it does not tell the mode of its cluster key. Check that file yourself"
 	case m.TellsSecurity() && c.clearTextExposure(m) == protocol.Unknown:
-		return "it has not looked for unencrypted states in its backup. See dolmen backup status, or upgrade the member"
+		return "it has not looked for unencrypted states in its backup. See dolmen backup status"
 	case m.TellsSecurity():
 		// The member has sent all its facts and settings. Only the check "authentication" can still
 		// be Unknown, because it does not trust a member that may be cut off from its cluster.
 		return "it serves no linearizable reads, so its users may be outdated. dolmen status says more"
-	case m.isOlder():
+	case m.isEtcd():
 		return "it runs " + m.Build + ", which does not tell its settings. Check its flags yourself, or upgrade it"
 	case m.Unread != "":
 		return "its pages cannot be read (" + m.Unread + "). Add a URL of its --listen-client-http-urls to --endpoints"

@@ -17,31 +17,16 @@ import (
 const (
 	keepFlag   = "backup-keep"
 	safeKeep   = "0s"
-	adviseKeep = "set --backup-keep with a unit, as in 30d (earlier versions take a bare number for seconds, " +
-		"and remove older backups)"
+	adviseKeep = "set --backup-keep with a unit, as in 30d"
 )
 
-// hasDoubtfulKeep reports whether --backup-keep of m is below an hour or may have no unit. Earlier
-// versions report a bare number as seconds, so their short values are suspect. Whole hours are
-// suspect only if another member shows that the operator has left out the unit.
-func hasDoubtfulKeep(m *Member, members []*Member) bool {
-	lacksUnit := func(m *Member) bool {
-		_, err := strconv.ParseFloat(m.settings[keepFlag], 64)
-		return err == nil
-	}
-	if lacksUnit(m) {
+// hasDoubtfulKeep reports whether --backup-keep of m is below an hour or has no unit.
+func hasDoubtfulKeep(m *Member) bool {
+	if _, err := strconv.ParseFloat(m.settings[keepFlag], 64); err == nil {
 		return true
 	}
-
 	keep, err := time.ParseDuration(m.settings[keepFlag])
-	if err == nil && 0 < keep && keep < time.Hour { // 1m may mean a month
-		return true
-	}
-	checksUnit := m.Metrics.Value("dolmen_backup_keep_without_unit").IsKnown()
-	if err != nil || checksUnit || keep <= 0 || keep >= 24*time.Hour {
-		return false
-	}
-	return keep%time.Hour != 0 || slices.ContainsFunc(members, lacksUnit)
+	return err == nil && 0 < keep && keep < time.Hour // 1m may mean a month
 }
 
 // Setting is a value that a member should have.
@@ -90,7 +75,7 @@ func (c *Cluster) prevailing(rule protocol.SettingRule) (value string, known boo
 		runs := slices.Contains(running, m)
 		known = known || told && runs
 		switch {
-		case !told || rule.Flag == keepFlag && hasDoubtfulKeep(m, running):
+		case !told || rule.Flag == keepFlag && hasDoubtfulKeep(m):
 		case runs:
 			values = append(values, v)
 			votes[essence(v)]++
@@ -126,7 +111,7 @@ func areAllDoubtful(rule protocol.SettingRule, members []*Member) (doubtful, dif
 	values := map[string]bool{}
 	for _, m := range members {
 		if v, told := m.settings[rule.Flag]; told {
-			if !hasDoubtfulKeep(m, members) {
+			if !hasDoubtfulKeep(m) {
 				return false, false
 			}
 			values[v] = true

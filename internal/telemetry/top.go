@@ -126,7 +126,7 @@ func NewTopTable(now time.Time) *TopTable { return &TopTable{begun: now} }
 // several.
 type TopPage struct {
 	Member   string `json:"member"`              // the name of the member
-	MemberID string `json:"member_id,omitempty"` // hexadecimal; members of older versions do not send it
+	MemberID string `json:"member_id,omitempty"` // hexadecimal
 	*Report
 	Watches Watches `json:"watches"`
 	// Holders has the clients with the largest shares of watches, streams or leases. ClientURLs has
@@ -456,10 +456,9 @@ func cloneIfReplaced(name []byte, printable string) []byte {
 // several endpoints, Merge uses the first. If only one page remains, Merge returns that page
 // unchanged, without Members.
 func Merge(pages []*TopPage) *TopPage {
-	// Members of older versions send no ID, so their pages never count as duplicates.
 	known := map[string]bool{}
 	pages = slices.DeleteFunc(slices.Clone(pages), func(p *TopPage) bool {
-		isDuplicate := p.MemberID != "" && known[p.MemberID]
+		isDuplicate := known[p.MemberID]
 		known[p.MemberID] = true
 		return isDuplicate
 	})

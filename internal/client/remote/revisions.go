@@ -115,14 +115,13 @@ func (s *surveyor) readRevision(ctx context.Context, conn *grpc.ClientConn, m *d
 			return 0, err
 		case page.Forwards: // another member may have refused the read
 			return 0, fmt.Errorf("%s forwards reads", m.OwnAddress)
-		case page.Revision > 0:
-			return page.Revision, nil
 		}
+		return page.Revision, nil
 	}
 	return s.readRevisionMetric(ctx, m.OwnAddress)
 }
 
-// readRevisionMetric returns the revision of a member of etcd or of an older version.
+// readRevisionMetric returns the revision of an etcd member.
 func (s *surveyor) readRevisionMetric(ctx context.Context, url string) (int64, error) {
 	resp, err := s.anonymous.send(ctx, http.MethodGet, url+"/metrics", nil)
 	if err != nil {

@@ -32,7 +32,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 const (
@@ -338,8 +337,8 @@ func (s *surveyor) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *dia
 }
 
 // askPages adds the version and the status page of a member to its answer. If the member lacks one
-// of these pages, askPages adds its list of members and its busiest clients instead. Any other
-// failure is recorded in a.Unread.
+// of these pages, askPages adds its list of members instead. Any other failure is
+// recorded in a.Unread.
 func (s *surveyor) askPages(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer) {
 	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
 	defer cancel()
@@ -352,9 +351,8 @@ func (s *surveyor) askPages(ctx context.Context, conn *grpc.ClientConn, a *diagn
 
 	switch {
 	case errors.Is(err, ErrNoPage):
-		// The member runs etcd or an older version, so its list of members must come over gRPC.
+		// The member runs etcd, so its list of members must come over gRPC.
 		token := s.askMemberList(ctx, conn, a)
-		s.askTop(ctx, token, a)
 		if a.Metrics.LacksAlarms() {
 			// Unlike the list of alarms, the status adds no log entry. A failure shows no alarm.
 			answer, _ := pb.NewMaintenanceClient(conn).Status(attachToken(ctx, token), &pb.StatusRequest{})
@@ -447,16 +445,6 @@ func attachToken(ctx context.Context, token string) context.Context {
 		return ctx
 	}
 	return metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, token)
-}
-
-// askTop adds the busiest clients of a member to its answer. A failure is ignored, because only
-// administrators may see them.
-func (s *surveyor) askTop(ctx context.Context, token string, a *diagnosis.Answer) {
-	top := &telemetry.TopPage{}
-	withToken := &Client{HTTP: s.client.HTTP, Token: token}
-	if withToken.GetJSON(ctx, a.Address+protocol.TopPath, top) == nil {
-		a.Top = top
-	}
 }
 
 // readMetrics adds the metrics of a member to its answer, and the time at which its certificate

@@ -61,7 +61,7 @@ func ReasonOf(err error) Reason {
 			return Reason(info.GetReason())
 		}
 	}
-	return reasonOfEarlierRelease(s.Message())
+	return ""
 }
 
 // CauseOf returns the message of a refusal without its advice. err must not be wrapped.
@@ -71,21 +71,4 @@ func CauseOf(err error) string {
 		return message[:end]
 	}
 	return message
-}
-
-// reasonOfEarlierRelease returns the reason for the message of a member that sends no details.
-// Unlike the messages of this release, these can no longer change.
-func reasonOfEarlierRelease(message string) Reason {
-	switch {
-	case strings.HasSuffix(message, "; --max-client-requests"),
-		strings.HasSuffix(message, "; try again later, or raise --prefix-limits"):
-		return Rate
-	case strings.HasSuffix(message, " keys there, or raise --prefix-limits"):
-		return PrefixKeys
-	case strings.HasSuffix(message, ", or raise --prefix-limits"):
-		return PrefixBytes
-	case strings.Contains(message, "; ask for pages ("):
-		return ResponseSize
-	}
-	return ""
 }

@@ -30,32 +30,3 @@ func TestOtherErrorsHaveNoReason(t *testing.T) {
 		require.Empty(t, refusal.ReasonOf(err), "%v", err)
 	}
 }
-
-func TestMessagesOfEarlierReleases(t *testing.T) {
-	const full = "prefix /a/ has no room for new keys within its limit of "
-	const raise = ", or raise --prefix-limits"
-
-	for reason, messages := range map[refusal.Reason][]string{
-		refusal.Rate: {
-			"too many requests: more than 5 a second from one client; --max-client-requests",
-			"prefix /a/ gets more writes than its limit of 1 a second; try again later" + raise,
-		},
-		refusal.ResponseSize: {
-			"the answer is longer than 10 bytes: 20; ask for pages (--max-response-bytes)",
-			"the answer needs 9 MiB of memory or more, and this member has 1 MiB left; ask for pages (--limit)",
-		},
-		refusal.PrefixKeys: {
-			full + "2 keys; delete keys there" + raise,
-			full + "2 keys; write fewer keys there" + raise,
-		},
-		refusal.PrefixBytes: {
-			full + "2MiB; delete keys there and compact" + raise,
-			full + "2MiB; write less data there" + raise,
-		},
-	} {
-		for _, message := range messages {
-			err := status.Error(codes.ResourceExhausted, "dolmen: "+message)
-			require.Equal(t, reason, refusal.ReasonOf(err), message)
-		}
-	}
-}
