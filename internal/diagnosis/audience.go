@@ -55,7 +55,7 @@ func (r *Report) AdaptToMember(isUntrusted func(*Member) bool) {
 // findRole returns the role of a voter as another member knows it, "" if none knows a leader.
 func findRole(c *Cluster, m *Member) Role {
 	for _, other := range c.Members {
-		if other.IsForeign || other.Page == nil || other.Page.Leader == "" || m.Listed == nil {
+		if other.IsForeign || other.page().Leader == "" || m.Listed == nil {
 			continue
 		}
 		if other.Page.Leader == types.ID(m.Listed.GetID()).String() {
@@ -70,7 +70,7 @@ func findRole(c *Cluster, m *Member) Role {
 // learns what is wrong with the cluster and with its own prefixes. It gets no findings about other
 // prefixes, no notes, and no commands that it may not run.
 func (r *Report) AdaptToTenant() {
-	hasOwn := func(m *Member) bool { return !m.IsForeign && m.Page != nil && m.Page.OwnPrefixes != nil }
+	hasOwn := func(m *Member) bool { return !m.IsForeign && m.page().OwnPrefixes != nil }
 	teller := ChooseContact(slices.DeleteFunc(slices.Clone(r.Cluster.Members),
 		func(m *Member) bool { return !hasOwn(m) }))
 	if teller == nil || r.Prefixes != nil {

@@ -156,10 +156,10 @@ func (c *Cluster) haveDifferentBuilds() bool {
 func (c *Cluster) hidesDifferences() bool {
 	differ := false
 	for _, m := range c.withoutReplicas() { // some settings of a read replica may differ
-		if m.Page != nil && m.Page.Settings != nil {
+		if m.page().Settings != nil {
 			return false
 		}
-		differ = differ || m.Page != nil && m.Page.SettingsDiffer
+		differ = differ || m.page().SettingsDiffer
 	}
 	return differ
 }

@@ -7,14 +7,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/protocol"
 )
 
-// keyUse returns the KeyUse of a member, nil if it has told none.
-func (m *Member) keyUse() *protocol.KeyUse {
-	if m.Page == nil {
-		return nil
-	}
-	return m.Page.ClusterKey
-}
-
 // keyReplacement is what the members tell of their cluster keys.
 type keyReplacement struct {
 	// told has the members with a KeyUse, and silent the others.
@@ -27,7 +19,7 @@ type keyReplacement struct {
 
 func (c *Cluster) keyReplacement() (r keyReplacement) {
 	for _, m := range c.own() {
-		use := m.keyUse()
+		use := m.page().ClusterKey
 		if m.IsReplica() && !m.runs() {
 			continue // it can get the newest key before its next start
 		}
@@ -36,10 +28,10 @@ func (c *Cluster) keyReplacement() (r keyReplacement) {
 			continue
 		}
 		r.told = append(r.told, m)
-		r.differs = r.differs || !slices.Equal(use.Keys, r.told[0].keyUse().Keys)
+		r.differs = r.differs || !slices.Equal(use.Keys, r.told[0].page().ClusterKey.Keys)
 		r.oldClients = append(r.oldClients, use.OldClients...)
 	}
-	r.isUnderWay = len(r.told) > 0 && !r.differs && len(r.told[0].keyUse().Keys) > 1
+	r.isUnderWay = len(r.told) > 0 && !r.differs && len(r.told[0].page().ClusterKey.Keys) > 1
 
 	compare := func(a, b protocol.ClientCertificate) int {
 		return cmp.Or(cmp.Compare(a.Subject, b.Subject), cmp.Compare(a.Host, b.Host))
@@ -54,9 +46,7 @@ func (c *Cluster) keyReplacement() (r keyReplacement) {
 // first to expire comes first.
 func (c *Cluster) clientCertificates() (all []protocol.ClientCertificate) {
 	for _, m := range c.own() {
-		if m.Page != nil {
-			all = append(all, m.Page.ClientCertificates...)
-		}
+		all = append(all, m.page().ClientCertificates...)
 	}
 	compare := func(a, b protocol.ClientCertificate) int {
 		return cmp.Or(a.Expires.Compare(b.Expires), cmp.Compare(a.Subject, b.Subject))

@@ -358,7 +358,7 @@ func (m *Member) describe(c *Cluster, highestCommit Number, now time.Time) {
 
 	m.Lag = max(highestCommit-metric("etcd_server_proposals_applied_total"), 0)
 	m.DiskFree, m.Memory = metric("dolmen_disk_free_bytes"), metric("process_resident_memory_bytes")
-	m.Uptime = cmp.Or(m.ages().Start, max(Number(now.Unix())-metric("process_start_time_seconds"), 0))
+	m.Uptime = cmp.Or(m.page().Ages.Start, max(Number(now.Unix())-metric("process_start_time_seconds"), 0))
 	if m.Page != nil && m.Page.Revision > 0 { // a metric rounds the revisions after some restores
 		m.Revision = m.Page.Revision
 	} else if revision := metric("etcd_debugging_mvcc_current_revision"); revision.IsKnown() {

@@ -22,7 +22,7 @@ func settingsProblems() []Problem {
 	}, {
 		Key: "restart-pending", Severity: Note, Page: "settings.md#changing-settings-while-running",
 		Advice: "Restart the member when it is safe to stop, or take the change back",
-		found:  func(_ *Cluster, m *Member) bool { return m.Page != nil && len(m.Page.AwaitRestart) > 0 },
+		found:  func(_ *Cluster, m *Member) bool { return len(m.page().AwaitRestart) > 0 },
 		explain: func(_ *Cluster, m *Member) Text {
 			return Text{Sentence: "the configuration file of {member} has changes that wait for a restart: " +
 				display.ReplaceUnprintable(strings.Join(m.Page.AwaitRestart, ", "))}
@@ -31,7 +31,7 @@ func settingsProblems() []Problem {
 		// It is only a note, because etcd ignores such keys too, and installers write some.
 		Key: "config-slips", Severity: Note, Page: "settings.md#check-the-settings",
 		Advice: "These settings have no effect. Correct or remove them",
-		found:  func(_ *Cluster, m *Member) bool { return m.Page != nil && len(m.Page.ConfigSlips) > 0 },
+		found:  func(_ *Cluster, m *Member) bool { return len(m.page().ConfigSlips) > 0 },
 		explain: func(_ *Cluster, m *Member) Text {
 			return Text{Sentence: "in the settings of {member}, " +
 				display.ReplaceUnprintable(strings.Join(m.Page.ConfigSlips, ", and "))}

@@ -46,13 +46,7 @@ func damageProblems() []Problem {
 
 // repair returns what the member says about damage and repairs. It is zero if it says nothing.
 func (m *Member) repair() protocol.RepairPage {
-	switch {
-	case m.Repair != nil:
-		return *m.Repair
-	case m.Page != nil && m.Page.Repair != nil:
-		return *m.Page.Repair
-	}
-	return protocol.RepairPage{}
+	return *cmp.Or(m.Repair, m.page().Repair, &protocol.RepairPage{})
 }
 
 func (m *Member) hasDamagedLog() bool { return m.Faults()&membership.DamagedLog != 0 }

@@ -111,7 +111,7 @@ func (m *Member) isNearQuota(bytes Number) bool {
 
 // isOverQuota reports whether the member is a learner that has more data than its quota.
 func (m *Member) isOverQuota() bool {
-	return m.Role == LearnerRole && m.Page != nil && m.Page.Faults&membership.OverQuota != 0
+	return m.Role == LearnerRole && m.page().Faults&membership.OverQuota != 0
 }
 
 // gainsBySize reports whether history is most of the filling store of m, and compaction by size
@@ -131,7 +131,7 @@ func (c *Cluster) gainsBySize(m *Member) bool {
 	return isFilling && isSuitable && !hasPrefixLimits && !slices.ContainsFunc(c.own(), lacksMode)
 }
 
-func (m *Member) compactsBySize() bool { return m.Page != nil && m.Page.CompactsBySize }
+func (m *Member) compactsBySize() bool { return m.page().CompactsBySize }
 
 // isCompacted reports whether a compaction would free nothing. A member must have answered.
 func (c *Cluster) isCompacted() bool {

@@ -44,7 +44,7 @@ func lostFileProblems() []Problem {
 		Key: "old-copies", Severity: Note, Page: "troubleshooting.md#a-member-was-removed",
 		Advice: "No member could confirm that the cluster has all writes of that data. " +
 			"If no keys are missing, delete it to free its space",
-		found: func(_ *Cluster, m *Member) bool { return m.Page != nil && len(m.Page.OldCopies) > 0 },
+		found: func(_ *Cluster, m *Member) bool { return len(m.page().OldCopies) > 0 },
 		explain: func(_ *Cluster, m *Member) Text {
 			return Text{Sentence: "{member} keeps data from before it was removed and added again, in " +
 				display.ReplaceUnprintable(strings.Join(m.Page.OldCopies, " and "))}
@@ -128,7 +128,7 @@ func diskProblems() []Problem {
 		Key: AuditBlocks, Severity: Critical, Check: "audit_log", Page: "audit.md#when-lines-cannot-be-written",
 		Sentence: "{member} cannot write its audit log, and refuses the requests that it must record",
 		Advice:   "Free some space on the disk of its --audit-log. Its log has the error",
-		found:    func(_ *Cluster, m *Member) bool { return m.Page != nil && m.Page.AuditBlocks },
+		found:    func(_ *Cluster, m *Member) bool { return m.page().AuditBlocks },
 	}, {
 		Key: "audit-loss", Severity: Warning, Alert: "DolmenAuditLoss", Page: "audit.md#when-lines-cannot-be-written",
 		Sentence: "{member} drops lines of its audit log",

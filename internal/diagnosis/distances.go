@@ -34,7 +34,7 @@ func (c *Cluster) describeDistances() {
 
 // toldRoundTrip returns the seconds of a round trip to another member, if m has measured them.
 func (m *Member) toldRoundTrip(other *Member) []float64 {
-	if m.Page == nil || m.Page.RoundTrips[other.ID] <= 0 {
+	if m.page().RoundTrips[other.ID] <= 0 {
 		return nil
 	}
 	return []float64{m.Page.RoundTrips[other.ID]}

@@ -61,10 +61,10 @@ func noteEvents(p Problem, describe func(*Member) string) Problem {
 }
 
 func describeRestart(m *Member) string {
-	if !isWithin(m.ages().Restart, recentAge) {
+	if !isWithin(m.page().Ages.Restart, recentAge) {
 		return ""
 	}
-	return formatAge(m.ages().Restart) + " ago"
+	return formatAge(m.page().Ages.Restart) + " ago"
 }
 
 func describeElections(m *Member) string {
@@ -72,15 +72,15 @@ func describeElections(m *Member) string {
 		return ""
 	}
 	changes := m.Metrics.Value("etcd_server_leader_changes_seen_total") - 1 // it counts the first leader
-	if changes > 0 && isWithin(m.ages().NewLeader, recentAge) {
-		return fmt.Sprintf("%s ago; leader changes since its start: %.0f", formatAge(m.ages().NewLeader), changes)
+	if changes > 0 && isWithin(m.page().Ages.NewLeader, recentAge) {
+		return fmt.Sprintf("%s ago; leader changes since its start: %.0f", formatAge(m.page().Ages.NewLeader), changes)
 	}
 	return ""
 }
 
 func describeGap(m *Member) string {
-	if !isWithin(m.ages().BackupGap, recentGapAge) {
+	if !isWithin(m.page().Ages.BackupGap, recentGapAge) {
 		return ""
 	}
-	return "found " + formatAge(m.ages().BackupGap) + " ago"
+	return "found " + formatAge(m.page().Ages.BackupGap) + " ago"
 }

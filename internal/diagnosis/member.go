@@ -254,7 +254,7 @@ func (m *Member) hasOtherData() bool {
 	return m.isNamedCorrupt() || m.Metrics.Value("dolmen_backup_outvoted") > 0
 }
 
-func (m *Member) hasInvalidConfig() bool { return m.Page != nil && m.Page.ConfigInvalid }
+func (m *Member) hasInvalidConfig() bool { return m.page().ConfigInvalid }
 
 // diskFault returns the one of DiskFaults that a member has, or "".
 func (m *Member) diskFault() string {
@@ -273,17 +273,10 @@ func (m *Member) MayHaveLostFiles() bool {
 
 // UsedForce returns the state of the member's --force-new-cluster, and whether it has that flag.
 func (m *Member) UsedForce() (protocol.UsedForce, bool) {
-	if m.Page == nil || m.Page.Force == nil {
+	if m.page().Force == nil {
 		return protocol.UsedForce{}, false
 	}
 	return *m.Page.Force, true
-}
-
-func (m *Member) ages() protocol.Ages {
-	if m.Page == nil {
-		return protocol.Ages{}
-	}
-	return m.Page.Ages
 }
 
 // connectionsTo returns the number of connections that m reports to another member.
@@ -311,9 +304,7 @@ func (m *Member) Faults() membership.Faults {
 		membership.DisputedData.If(m.corrupt && !m.hasOtherData()) |
 		membership.BeingReplaced.If(m.isBeingReplaced()) |
 		membership.Behind.If(!hasCaughtUp)
-	if m.Page != nil {
-		faults |= m.Page.Faults &^ (membership.NoLeader | membership.Lags) // the read is the better proof
-	}
+	faults |= m.page().Faults &^ (membership.NoLeader | membership.Lags) // the read is the better proof
 
 	switch {
 	case !m.IsChecked(), !m.Serves && m.ReadError == "":
@@ -322,7 +313,7 @@ func (m *Member) Faults() membership.Faults {
 		return faults
 	case metric("etcd_server_has_leader") == 0:
 		return faults | membership.NoLeader
-	case m.Lag == 0 && (m.Page == nil || !m.Page.Forwards):
+	case m.Lag == 0 && !m.page().Forwards:
 		return faults | membership.NoReads
 	}
 	return faults | membership.Lags

@@ -76,7 +76,7 @@ func upgradeProblems() []Problem {
 		Sentence: "an etcd member checks fewer permissions than Dolmen, so Dolmen may reject " +
 			"writes that it acknowledges",
 		Advice: "Install a newer patch release on the etcd members, or replace etcd with Dolmen there too",
-		found:  func(_ *Cluster, m *Member) bool { return m.Page != nil && m.Page.NeededEtcdPatch != "" },
+		found:  func(_ *Cluster, m *Member) bool { return m.page().NeededEtcdPatch != "" },
 		explain: func(_ *Cluster, m *Member) Text {
 			return Text{reason: "it needs etcd " + m.Page.NeededEtcdPatch + " or later"}
 		},
@@ -134,7 +134,7 @@ func forceProblems() []Problem {
 		Advice:   "Remove them, and restart the member",
 		found: func(_ *Cluster, m *Member) bool {
 			force, isSet := m.UsedForce()
-			return !force.Refused && (isSet || m.Page != nil && m.Page.AcceptsLoss)
+			return !force.Refused && (isSet || m.page().AcceptsLoss)
 		},
 	}}
 }

@@ -11,7 +11,7 @@ import (
 // Move returns the move of a member, and whether it has moved.
 func (m *Member) Move() (protocol.Move, bool) {
 	// A member that lags may not know yet that the cluster has its new URL.
-	if m.Page == nil || m.Page.Move == nil || slices.Contains(m.Listed.GetPeerURLs(), m.Page.Move.URL) {
+	if m.page().Move == nil || slices.Contains(m.Listed.GetPeerURLs(), m.Page.Move.URL) {
 		return protocol.Move{}, false
 	}
 	if m.hasLostTLS() {
@@ -22,7 +22,7 @@ func (m *Member) Move() (protocol.Move, bool) {
 
 // hasLostTLS reports whether a member runs at an http URL in place of its stored https URLs.
 func (m *Member) hasLostTLS() bool {
-	return m.Page != nil && m.Page.Move != nil && membership.DropsTLS(m.Listed.GetPeerURLs(), m.Page.Move.URL)
+	return m.page().Move != nil && membership.DropsTLS(m.Listed.GetPeerURLs(), m.Page.Move.URL)
 }
 
 // hasMoved reports whether a member has moved, and is not known to run twice.

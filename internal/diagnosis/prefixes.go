@@ -15,7 +15,7 @@ import (
 // The result is nil if no member has sent a summary. Members send theirs only to administrators.
 func (c *Cluster) Prefixes() *protocol.PrefixPage {
 	// reporters are the members that have sent a summary of their prefixes.
-	reporters := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Page == nil || m.Page.Prefixes == nil })
+	reporters := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.page().Prefixes == nil })
 	if len(reporters) == 0 {
 		return nil
 	}
@@ -118,7 +118,7 @@ func (c *Cluster) hidesPrefixes() bool {
 
 // droppedLimits returns the drops among the rules of a member, none if these are unknown.
 func (m *Member) droppedLimits() []prefix.Drop {
-	if m.Page == nil || m.Page.Prefixes == nil {
+	if m.page().Prefixes == nil {
 		return nil
 	}
 	return m.Page.Prefixes.Drops()
@@ -127,7 +127,7 @@ func (m *Member) droppedLimits() []prefix.Drop {
 // excessiveRule returns the member's rule with the most bytes if it lets one prefix use up the
 // quota, and otherwise nil.
 func (m *Member) excessiveRule() (highest *prefix.Rule) {
-	if m.Page == nil || m.Page.Prefixes == nil || m.quota() == 0 {
+	if m.page().Prefixes == nil || m.quota() == 0 {
 		return nil
 	}
 	most := m.quota() / prefix.Multiple

@@ -9,9 +9,7 @@ import (
 
 // refusalTo returns why m cannot make a new connection to another member.
 func (m *Member) refusalTo(other *Member) (r protocol.HandshakeFailure, isRefused bool) {
-	if m.Page != nil {
-		r, isRefused = m.Page.Refusals[other.ID]
-	}
+	r, isRefused = m.page().Refusals[other.ID]
 	return r, isRefused
 }
 

@@ -166,7 +166,9 @@ func accessChecks() []SecurityCheck {
 
 	emptyLogin := strict("empty-passwords", "a login with an empty password can succeed")
 	emptyLogin.Page, emptyLogin.Advice = "users.md#certificates-as-users", "Run the present Dolmen"
-	emptyLogin.told = bySettings(func(protocol.Settings) bool { return false }) // Dolmen always refuses it
+	emptyLogin.told = func(_ *Cluster, _ *Member, _ protocol.Settings, f *protocol.SecurityFacts) protocol.Exposure {
+		return openIf(!f.RefusesEmptyPasswords)
+	}
 
 	return []SecurityCheck{
 		{
@@ -273,7 +275,7 @@ func (c *Cluster) clearTextExposure(m *Member) protocol.Exposure {
 
 // TellsSecurity reports whether the member has told its SecurityFacts and its settings.
 func (m *Member) TellsSecurity() bool {
-	return m.Page != nil && m.Page.Security != nil && m.Page.Settings[m.ID] != nil
+	return m.page().Security != nil && m.Page.Settings[m.ID] != nil
 }
 
 // WithholdsSecurity reports whether the members have answered that the operator is no
@@ -281,7 +283,7 @@ func (m *Member) TellsSecurity() bool {
 func (c *Cluster) WithholdsSecurity() bool {
 	withholds := false
 	for _, m := range c.own() {
-		if m.Page != nil && m.Page.Settings != nil {
+		if m.page().Settings != nil {
 			return false
 		}
 		withholds = withholds || m.Page != nil

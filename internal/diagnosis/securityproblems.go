@@ -101,7 +101,7 @@ func clientCertificateProblems() []Problem {
 		Sentence: "a client has presented a revoked certificate in the last ten minutes",
 		Advice: "If the client should have access, give it a new certificate from dolmen certs client, or " +
 			"accept its present one again with dolmen certs unrevoke",
-		found: func(_ *Cluster, m *Member) bool { return m.Page != nil && len(m.Page.RevokedClients) > 0 },
+		found: func(_ *Cluster, m *Member) bool { return len(m.page().RevokedClients) > 0 },
 		explain: func(c *Cluster, _ *Member) Text {
 			return Text{reason: describeClientCertificates(c.revokedClients(), describeClient)}
 		},
@@ -111,9 +111,7 @@ func clientCertificateProblems() []Problem {
 // revokedClients returns one client for each revoked name that any member has refused lately.
 func (c *Cluster) revokedClients() (all []protocol.ClientCertificate) {
 	for _, m := range c.own() {
-		if m.Page != nil {
-			all = append(all, m.Page.RevokedClients...)
-		}
+		all = append(all, m.page().RevokedClients...)
 	}
 	byName := func(a, b protocol.ClientCertificate) int { return strings.Compare(a.Subject, b.Subject) }
 	slices.SortStableFunc(all, byName)
@@ -160,7 +158,7 @@ func clusterKeyProblems() []Problem {
 		explain: func(c *Cluster, _ *Member) Text {
 			var files []string
 			for _, m := range c.keyReplacement().told {
-				files = append(files, m.Label()+" has "+strings.Join(m.keyUse().Keys, "+"))
+				files = append(files, m.Label()+" has "+strings.Join(m.page().ClusterKey.Keys, "+"))
 			}
 			return Text{reason: strings.Join(files, "; ")}
 		},
@@ -196,7 +194,7 @@ func clusterKeyProblems() []Problem {
 			return r.isUnderWay && len(r.silent) == 0 && len(r.oldClients) == 0
 		},
 		explain: func(c *Cluster, _ *Member) Text {
-			if use := c.keyReplacement().told[0].keyUse(); use.Keys[0] != use.Newest {
+			if use := c.keyReplacement().told[0].page().ClusterKey; use.Keys[0] != use.Newest {
 				return Text{}
 			}
 			return Text{Advice: "Once all sites and proxies have this file, leave only the new key in it. " +

@@ -1,7 +1,6 @@
 package diagnosis
 
 import (
-	"maps"
 	"strings"
 	"testing"
 
@@ -106,30 +105,22 @@ func TestSettingsWithoutFlag(t *testing.T) {
 	require.Contains(t, texts[0], "client-transport-security.allowed-cn")
 }
 
-// TestBackupKeepAdvice: no advice spreads a number without a unit, or the seconds that an earlier
-// version has made of one.
+// TestBackupKeepAdvice: no advice spreads a number without a unit.
 func TestBackupKeepAdvice(t *testing.T) {
 	for name, test := range map[string]struct {
 		values      [3]string
-		upgraded    int // the first members
 		corrections string
 		successor   string
 	}{
-		"one upgraded":         {[3]string{"30", "30s", "30s"}, 1, "a:unit b:unit c:unit", "0s"},
-		"two upgraded":         {[3]string{"30", "30", "30s"}, 2, "a:unit b:unit c:unit", "0s"},
-		"all upgraded":         {[3]string{"30", "30", "30"}, 3, "", "0s"},
-		"whole hours":          {[3]string{"3600", "1h0m0s", "1h0m0s"}, 1, "a:unit b:unit c:unit", "0s"},
-		"one corrected":        {[3]string{"48h0m0s", "30s", "30s"}, 1, "b:48h0m0s c:48h0m0s", "48h0m0s"},
-		"two corrected":        {[3]string{"30", "0s", ""}, 3, "a:0s c:0s", "0s"},
-		"short with unit":      {[3]string{"1m0s", "1m0s", ""}, 3, "a: b:", ""},
-		"hours of old members": {[3]string{"", "12h0m0s", "12h0m0s"}, 1, "a:12h0m0s", "12h0m0s"},
+		"different ones":  {[3]string{"30", "30s", "30s"}, "a:unit b:unit c:unit", "0s"},
+		"no unit":         {[3]string{"30", "30", "30"}, "", "0s"},
+		"one corrected":   {[3]string{"48h0m0s", "30s", "30s"}, "b:48h0m0s c:48h0m0s", "48h0m0s"},
+		"two corrected":   {[3]string{"30", "0s", ""}, "a:0s c:0s", "0s"},
+		"short with unit": {[3]string{"1m0s", "1m0s", ""}, "a: b:", ""},
+		"whole hours":     {[3]string{"", "12h0m0s", "12h0m0s"}, "a:12h0m0s", "12h0m0s"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := clusterWith("backup-keep", test.values, func(answers []Answer) {
-				for _, a := range answers[:test.upgraded] {
-					maps.Copy(a.Metrics, series("dolmen_backup_keep_without_unit", 0))
-				}
-			})
+			c := clusterWith("backup-keep", test.values, func([]Answer) {})
 			var got []string
 			for _, m := range c.Members {
 				for _, s := range c.Corrections(m) {

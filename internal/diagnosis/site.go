@@ -8,6 +8,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
+
 	"github.com/dolmen-io/dolmen/internal/base/units"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
@@ -126,10 +128,7 @@ func describeProgress(s *protocol.StandbyState) string {
 }
 
 func describeLag(s *protocol.StandbyState) string {
-	unit := "revisions"
-	if s.Behind == 1 {
-		unit = "revision"
-	}
+	unit := english.PluralWord(int(s.Behind), "revision", "")
 	return fmt.Sprintf("%d %s and %s behind", s.Behind, unit, formatSeconds(s.LagSeconds))
 }
 
