@@ -9,13 +9,13 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/member/datacheck"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -44,13 +44,9 @@ func (c *Client) Hashes(
 	ctx context.Context, members []membership.Member, revision int64, scanTime time.Duration,
 ) []datacheck.PeerHash {
 	patient := c.WithTimeout(c.timeout + scanTime)
-	peers := make([]datacheck.PeerHash, len(members))
-	var requests sync.WaitGroup
-	for i, member := range members {
-		requests.Go(func() { peers[i] = patient.hashOf(ctx, member, revision) })
-	}
-	requests.Wait()
-	return peers
+	return chans.Gather(members, func(m membership.Member) datacheck.PeerHash {
+		return patient.hashOf(ctx, m, revision)
+	})
 }
 
 // hashOf requests the checksum from one member. It tries the URLs of the member one after the other

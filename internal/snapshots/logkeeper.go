@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -271,9 +272,7 @@ func (r *Reporter) Run(ctx context.Context) error {
 // report ignores failures, because the next report follows.
 func (r *Reporter) report(ctx context.Context) {
 	client, report := r.Client.WithTimeout(time.Second), CopyReport{r.Cluster, r.Member, r.Index.Load()}
-	var calls sync.WaitGroup
-	for _, m := range r.Voters() {
-		calls.Go(func() { _ = client.Call(ctx, m.OriginalPeerURLs(), peers.CopyingPath, report, nil) })
-	}
-	calls.Wait()
+	chans.Each(r.Voters(), func(_ int, m membership.Member) {
+		_ = client.Call(ctx, m.OriginalPeerURLs(), peers.CopyingPath, report, nil)
+	})
 }

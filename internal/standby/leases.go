@@ -9,6 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 )
 
@@ -133,20 +134,16 @@ func (l *link) lookUpLeases(ctx context.Context, ids []int64) (found map[int64]*
 	var mu sync.Mutex // guards the results
 	for some := range slices.Chunk(ids, parallelLookups) {
 		limited, cancel := context.WithTimeout(ctx, requestTimeout)
-		var asking sync.WaitGroup
-		for _, id := range some {
-			asking.Go(func() {
-				lease, askErr := pb.NewLeaseClient(l).LeaseTimeToLive(limited, &pb.LeaseTimeToLiveRequest{ID: id})
-				mu.Lock()
-				defer mu.Unlock()
-				if askErr != nil {
-					err = askErr
-				} else if lease.GetGrantedTTL() > 0 {
-					found[id] = lease
-				}
-			})
-		}
-		asking.Wait()
+		chans.Each(some, func(_ int, id int64) {
+			lease, askErr := pb.NewLeaseClient(l).LeaseTimeToLive(limited, &pb.LeaseTimeToLiveRequest{ID: id})
+			mu.Lock()
+			defer mu.Unlock()
+			if askErr != nil {
+				err = askErr
+			} else if lease.GetGrantedTTL() > 0 {
+				found[id] = lease
+			}
+		})
 		cancel()
 		if err != nil {
 			return nil, err

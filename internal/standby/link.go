@@ -6,10 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
@@ -183,14 +183,10 @@ var (
 // chance would decide which of them is copied.
 func (s *Site) askAll(ctx context.Context, endpoints []string, ask asker) (at *position, err error) {
 	attempts := make([]attempt, len(endpoints))
-	var asking sync.WaitGroup
-	for i, endpoint := range endpoints {
-		asking.Go(func() {
-			attempts[i] = askAt(ctx, s.access(endpoints), endpoint, ask)
-			attempts[i].link.close()
-		})
-	}
-	asking.Wait()
+	chans.Each(endpoints, func(i int, endpoint string) {
+		attempts[i] = askAt(ctx, s.access(endpoints), endpoint, ask)
+		attempts[i].link.close()
+	})
 
 	var first *link
 	for _, a := range attempts {

@@ -7,9 +7,9 @@ import (
 	"maps"
 	"reflect"
 	"slices"
-	"sync"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
@@ -53,11 +53,9 @@ func (l *leader) listSiblings(ctx context.Context, r *site.Record, links []*link
 		return l.askSource(ctx, to, protocol.SitePosition, question{WantsStandbys: true})
 	}
 	answers := make([]*position, len(links))
-	var asking sync.WaitGroup
-	for i := range links {
-		asking.Go(func() { links[i], answers[i], _ = l.keepAsking(ctx, links[i], r.Other.Endpoints[i:i+1], ask) })
-	}
-	asking.Wait()
+	chans.Each(links, func(i int, last *link) {
+		links[i], answers[i], _ = l.keepAsking(ctx, last, r.Other.Endpoints[i:i+1], ask)
+	})
 
 	var all []site.Address
 	if slices.Contains(answers, nil) {
@@ -88,22 +86,18 @@ func (l *leader) listSiblings(ctx context.Context, r *site.Record, links []*link
 // siblings that do not answer.
 func (s *Site) findSuccessor(ctx context.Context, r *site.Record) (successor *site.Address, silent []site.Address) {
 	answers := make([]*position, len(r.Siblings))
-	var asking sync.WaitGroup
-	for i, sibling := range r.Siblings {
-		asking.Go(func() {
-			var l *link
-			l, answers[i], _ = connectWith(ctx, s.access(r.Other.Endpoints), sibling.Endpoints,
-				func(ctx context.Context, l *link) (*position, error) {
-					p, err := s.askDetails(ctx, l)
-					if err == nil && p.Cluster != sibling.Cluster {
-						return nil, errors.New("the address leads to another cluster")
-					}
-					return p, err
-				})
-			l.close()
-		})
-	}
-	asking.Wait()
+	chans.Each(r.Siblings, func(i int, sibling site.Address) {
+		var l *link
+		l, answers[i], _ = connectWith(ctx, s.access(r.Other.Endpoints), sibling.Endpoints,
+			func(ctx context.Context, l *link) (*position, error) {
+				p, err := s.askDetails(ctx, l)
+				if err == nil && p.Cluster != sibling.Cluster {
+					return nil, errors.New("the address leads to another cluster")
+				}
+				return p, err
+			})
+		l.close()
+	})
 
 	for i, p := range answers {
 		switch {

@@ -8,7 +8,6 @@ import (
 	neturl "net/url"
 	"slices"
 	"strings"
-	"sync"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -16,6 +15,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/errs"
 )
 
@@ -63,12 +63,7 @@ func (a *Access) FindWithoutGRPC(ctx context.Context) (without []string) {
 
 	ctx, cancel := context.WithTimeout(ctx, QuickTimeout)
 	defer cancel()
-	results := make([]error, len(a.Endpoints))
-	var probes sync.WaitGroup
-	for i, endpoint := range a.Endpoints {
-		probes.Go(func() { results[i] = a.probeGRPC(ctx, endpoint) })
-	}
-	probes.Wait()
+	results := chans.Gather(a.Endpoints, func(endpoint string) error { return a.probeGRPC(ctx, endpoint) })
 
 	if !slices.ContainsFunc(results, func(err error) bool { return err != nil && lacksGRPC(err) }) {
 		return nil

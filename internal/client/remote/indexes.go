@@ -5,8 +5,8 @@ import (
 	"errors"
 	"maps"
 	"slices"
-	"sync"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 )
@@ -46,11 +46,7 @@ func (c *Client) alignIndexes(ctx context.Context, answers []diagnosis.Answer) {
 	}
 
 	again, errs := make([]diagnosis.Answer, len(asked)), make([]error, len(asked))
-	var requests sync.WaitGroup
-	for i, a := range asked {
-		requests.Go(func() { errs[i] = c.readMetrics(ctx, a.Address, &again[i]) })
-	}
-	requests.Wait()
+	chans.Each(asked, func(i int, a diagnosis.Answer) { errs[i] = c.readMetrics(ctx, a.Address, &again[i]) })
 	if errors.Join(errs...) != nil {
 		return
 	}

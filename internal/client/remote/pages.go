@@ -8,9 +8,9 @@ import (
 	"net/http"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -87,17 +87,13 @@ func (c *Client) fetchTopPages(ctx context.Context, urls []string) ([]*telemetry
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	pages, errs := make([]*telemetry.TopPage, len(urls)), make([]error, len(urls))
-	var running sync.WaitGroup
-	for i, url := range urls {
-		running.Go(func() {
-			page := &telemetry.TopPage{}
-			if errs[i] = c.GetJSON(ctx, url+protocol.TopPath, page); errs[i] == nil {
-				pages[i] = page
-				time.AfterFunc(slowestTimeout, cancel) // ends the requests that are still running then
-			}
-		})
-	}
-	running.Wait()
+	chans.Each(urls, func(i int, url string) {
+		page := &telemetry.TopPage{}
+		if errs[i] = c.GetJSON(ctx, url+protocol.TopPath, page); errs[i] == nil {
+			pages[i] = page
+			time.AfterFunc(slowestTimeout, cancel) // ends the requests that are still running then
+		}
+	})
 	return pages, errs
 }
 

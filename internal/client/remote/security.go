@@ -5,10 +5,10 @@ import (
 	"crypto/tls"
 	"net/http"
 	"strings"
-	"sync"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/protocol"
@@ -18,13 +18,11 @@ import (
 // sets their Probes. No member is probed if the members withhold their settings because the user is
 // not an administrator.
 func (s *Survey) ProbeSecurity(ctx context.Context) {
-	var probes sync.WaitGroup
-	for _, m := range s.Members {
+	chans.Each(s.Members, func(_ int, m *diagnosis.Member) {
 		if !m.TellsSecurity() && !m.IsForeign && !s.WithholdsSecurity() {
-			probes.Go(func() { m.Probes = s.probe(ctx, m) })
+			m.Probes = s.probe(ctx, m)
 		}
-	}
-	probes.Wait()
+	})
 }
 
 // probe tests from outside whether a member demands authentication, and whether its peer ports

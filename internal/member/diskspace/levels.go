@@ -5,12 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/base/units"
@@ -295,24 +295,20 @@ func (m *Monitor) ownReport() Report {
 // follows soon. If a member misses the final report of DiskAmple, the previous report expires there
 // after reportLifetime, which has the same effect.
 func (m *Monitor) sendReports(ctx context.Context, own Report) {
-	var sending sync.WaitGroup
-	for _, member := range m.cfg.Members() {
+	chans.Each(m.cfg.Members(), func(_ int, member membership.Member) {
 		if member.ID == m.cfg.MemberID || !m.cfg.IsConnected(member.ID) {
-			continue
+			return
 		}
-		sending.Go(func() {
-			answer, err := m.cfg.SendReport(ctx, member, own)
-			if err != nil {
-				m.cfg.Logger.Debug("could not tell another member about the disk",
-					zap.Stringer("remote-member-id", types.ID(member.ID)), zap.Error(err))
-				return
-			}
-			if answer.Member == member.ID { // members of etcd and of older versions return no report
-				m.record(member, answer)
-			}
-		})
-	}
-	sending.Wait()
+		answer, err := m.cfg.SendReport(ctx, member, own)
+		if err != nil {
+			m.cfg.Logger.Debug("could not tell another member about the disk",
+				zap.Stringer("remote-member-id", types.ID(member.ID)), zap.Error(err))
+			return
+		}
+		if answer.Member == member.ID { // members of etcd and of older versions return no report
+			m.record(member, answer)
+		}
+	})
 }
 
 // CheckRoomOfOthers asks the other members whether the given number of bytes fits on their disks.
@@ -321,20 +317,16 @@ func (m *Monitor) sendReports(ctx context.Context, own Report) {
 func (m *Monitor) CheckRoomOfOthers(ctx context.Context, bytes int64) error {
 	own, members := m.ownReport(), membership.WithoutReplicas(m.cfg.Members())
 	errs := make([]error, len(members))
-	var asking sync.WaitGroup
-	for i, member := range members {
+	chans.Each(members, func(i int, member membership.Member) {
 		if member.ID == m.cfg.MemberID {
-			continue
+			return
 		}
-		asking.Go(func() {
-			r, err := m.cfg.SendReport(ctx, member, own)
-			if err == nil && r.Member == member.ID && r.Level != DiskFull && 0 < r.Room && r.Room < bytes {
-				errs[i] = fmt.Errorf("%w: member %s needs %s more; make room on its volume", files.ErrNoRoom,
-					member.Label(), units.FormatBytes(bytes-r.Room))
-			}
-		})
-	}
-	asking.Wait()
+		r, err := m.cfg.SendReport(ctx, member, own)
+		if err == nil && r.Member == member.ID && r.Level != DiskFull && 0 < r.Room && r.Room < bytes {
+			errs[i] = fmt.Errorf("%w: member %s needs %s more; make room on its volume", files.ErrNoRoom,
+				member.Label(), units.FormatBytes(bytes-r.Room))
+		}
+	})
 	return errors.Join(errs...)
 }
 

@@ -13,6 +13,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -277,26 +278,22 @@ func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target
 
 	members := f.cfg.Roster.Contacts()
 	targets, hasAnswered := make([]target, len(members)), make([]bool, len(members))
-	var asking sync.WaitGroup
-	for i, m := range members {
-		asking.Go(func() {
-			asked := time.Now()
-			progress, err := f.cfg.AskProgress(ctx, m)
-			if err == nil {
-				f.roundTrips.add(m.ID, time.Since(asked))
-				targets[i], hasAnswered[i] = target{member: m, progress: progress}, true
-				return
-			}
+	chans.Each(members, func(i int, m membership.Member) {
+		asked := time.Now()
+		progress, err := f.cfg.AskProgress(ctx, m)
+		if err == nil {
+			f.roundTrips.add(m.ID, time.Since(asked))
+			targets[i], hasAnswered[i] = target{member: m, progress: progress}, true
+			return
+		}
 
-			// The member does not answer. If it was no target before, its element stays zero, and
-			// rankTargets removes that element.
-			if at := slices.IndexFunc(previous, func(t target) bool { return t.member.ID == m.ID }); at >= 0 {
-				targets[i] = previous[at]
-				targets[i].age++
-			}
-		})
-	}
-	asking.Wait()
+		// The member does not answer. If it was no target before, its element stays zero, and
+		// rankTargets removes that element.
+		if at := slices.IndexFunc(previous, func(t target) bool { return t.member.ID == m.ID }); at >= 0 {
+			targets[i] = previous[at]
+			targets[i].age++
+		}
+	})
 	f.roundTrips.retain(members)
 
 	answers := map[uint64]Progress{}

@@ -134,17 +134,13 @@ func (f *Forwarder) OthersTakeWrites(ctx context.Context) bool {
 
 	answers := map[uint64]Progress{}
 	var mu sync.Mutex
-	var asking sync.WaitGroup
-	for _, m := range f.cfg.Roster.OtherVoters() {
-		asking.Go(func() {
-			if p, err := f.cfg.AskProgress(ctx, m); err == nil {
-				mu.Lock()
-				defer mu.Unlock()
-				answers[m.ID] = p
-			}
-		})
-	}
-	asking.Wait()
+	chans.Each(f.cfg.Roster.OtherVoters(), func(_ int, m membership.Member) {
+		if p, err := f.cfg.AskProgress(ctx, m); err == nil {
+			mu.Lock()
+			defer mu.Unlock()
+			answers[m.ID] = p
+		}
+	})
 
 	voters, _ := f.judgeVoters(answers, membership.Damaged|membership.DamagedLog)
 	return voters.TakesWritesWithout(nameVoter(f.cfg.MemberID))

@@ -16,6 +16,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/base/bulk"
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/base/slots"
 	"github.com/dolmen-io/dolmen/internal/base/units"
@@ -127,12 +128,7 @@ func (a *attempt) fetchCopy(ctx context.Context) (datadir.Exchange, error) {
 // none does. The voter of the last attempt comes first, because its files need not be fetched
 // again.
 func (a *attempt) findSources(ctx context.Context) (sources []membership.Member, failures error) {
-	results := make([]error, len(a.voters.Others))
-	var asking sync.WaitGroup
-	for i, m := range a.voters.Others {
-		asking.Go(func() { results[i] = a.probe(ctx, m) })
-	}
-	asking.Wait()
+	results := chans.Gather(a.voters.Others, func(m membership.Member) error { return a.probe(ctx, m) })
 
 	failures = errNoSource
 	for i, m := range a.voters.Others {

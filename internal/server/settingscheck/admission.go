@@ -4,9 +4,9 @@ import (
 	"context"
 	"slices"
 	"strconv"
-	"sync"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/member/operations"
 	"github.com/dolmen-io/dolmen/internal/protocol"
@@ -26,22 +26,18 @@ func (c *Checker) AskLearnerTerms(ctx context.Context) operations.LearnerTerms {
 	// A lost voter must not keep its own successor out.
 	others := slices.DeleteFunc(c.Roster.Partners(), membership.Member.IsBeingReplaced)
 	before, reports := c.lastReports(), make([]reportedSettings, len(others))
-	var requests sync.WaitGroup
-	for i, other := range others {
+	chans.Each(others, func(i int, other membership.Member) {
 		if other.IsLearner && !other.HasRun() {
-			continue
+			return
 		}
-		requests.Go(func() {
-			var err error
-			if reports[i].program, err = c.Peers.AskProgram(ctx, other); err == nil {
-				err = c.Peers.PresentSettings(ctx, other, &reports[i].settings)
-			}
-			if err != nil {
-				reports[i] = before[other.ID]
-			}
-		})
-	}
-	requests.Wait()
+		var err error
+		if reports[i].program, err = c.Peers.AskProgram(ctx, other); err == nil {
+			err = c.Peers.PresentSettings(ctx, other, &reports[i].settings)
+		}
+		if err != nil {
+			reports[i] = before[other.ID]
+		}
+	})
 
 	// The limit of a read replica counts only if no other member reports one.
 	terms := operations.LearnerTerms{Limit: c.Flags.MaxLearners}

@@ -3,8 +3,8 @@ package settingscheck
 import (
 	"context"
 	"slices"
-	"sync"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -57,19 +57,15 @@ func (c *Checker) askVoters(
 	ctx context.Context, members []membership.Member,
 ) (backups map[uint64]memberBackup, isReported bool) {
 	reports := make([]map[uint64]memberBackup, len(members)) // nil without a report
-	var requests sync.WaitGroup
-	for i, m := range members {
+	chans.Each(members, func(i int, m membership.Member) {
 		if m.IsLearner {
-			continue
+			return
 		}
-		requests.Go(func() {
-			report := map[uint64]memberBackup{}
-			if isReported, err := c.Peers.Learners(ctx, m, &report); isReported && err == nil {
-				reports[i] = report
-			}
-		})
-	}
-	requests.Wait()
+		report := map[uint64]memberBackup{}
+		if isReported, err := c.Peers.Learners(ctx, m, &report); isReported && err == nil {
+			reports[i] = report
+		}
+	})
 
 	backups = map[uint64]memberBackup{}
 	for _, report := range reports {

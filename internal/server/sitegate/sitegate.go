@@ -95,18 +95,14 @@ func (g *Gate) Run(ctx context.Context) error {
 func (g *Gate) CheckMembers(ctx context.Context) error {
 	others := g.Roster.Others()
 	errs := make([]error, len(others))
-	var asking sync.WaitGroup
-	for i, m := range others {
+	chans.Each(others, func(i int, m membership.Member) {
 		if _, isConfirmed := g.confirmed.Load(m.ID); isConfirmed && g.State.Site().Exists() {
-			continue
+			return
 		}
-		asking.Go(func() {
-			if err := g.Confirm(ctx, m); errors.Is(err, errKnowsNoSites) {
-				errs[i] = err
-			}
-		})
-	}
-	asking.Wait()
+		if err := g.Confirm(ctx, m); errors.Is(err, errKnowsNoSites) {
+			errs[i] = err
+		}
+	})
 	return errors.Join(errs...)
 }
 

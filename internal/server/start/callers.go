@@ -12,6 +12,7 @@ import (
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -136,13 +137,11 @@ func (s Starter) CallAbsent(ctx context.Context, cluster uint64, members func() 
 
 	deadline.Every(ctx, absentCallInterval, func(time.Time) {
 		addresses, _ := s.Config.JoinAddresses(ctx, s.Resolver)
-		var calls sync.WaitGroup
-		for _, address := range addresses {
+		chans.Each(addresses, func(_ int, address string) {
 			if _, isMember := memberAt(members(), address); !isMember {
-				calls.Go(func() { client.Announce(ctx, address, cluster, own) })
+				client.Announce(ctx, address, cluster, own)
 			}
-		}
-		calls.Wait()
+		})
 	})
 }
 

@@ -22,6 +22,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/files"
@@ -323,24 +324,20 @@ func (s Starter) askMachines(
 	answers, failures = map[string]Answer{}, map[string]error{}
 	client := s.Client.WithTimeout(newClusterTimeout)
 	var mu sync.Mutex
-	var asked sync.WaitGroup
-	for _, address := range addresses {
-		asked.Go(func() {
-			var a Answer
-			var err error
-			a.Cluster, err = client.Candidate(ctx, address, &a.Candidate)
+	chans.Each(addresses, func(_ int, address string) {
+		var a Answer
+		var err error
+		a.Cluster, err = client.Candidate(ctx, address, &a.Candidate)
 
-			mu.Lock()
-			defer mu.Unlock()
-			if err != nil {
-				s.Logger.Debug("a machine of --join does not answer", zap.String("address", address), zap.Error(err))
-				failures[address] = err
-				return
-			}
-			answers[address] = a
-		})
-	}
-	asked.Wait()
+		mu.Lock()
+		defer mu.Unlock()
+		if err != nil {
+			s.Logger.Debug("a machine of --join does not answer", zap.String("address", address), zap.Error(err))
+			failures[address] = err
+			return
+		}
+		answers[address] = a
+	})
 	return answers, failures
 }
 

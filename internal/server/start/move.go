@@ -8,11 +8,11 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"syscall"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -126,14 +126,12 @@ func (l Locator) CheckMove(ctx context.Context, move Move, members []membership.
 	}
 
 	failures := make([]error, len(members))
-	var checks sync.WaitGroup
-	for i, m := range members {
+	chans.Each(members, func(i int, m membership.Member) {
 		if m.IsReplica() && m.ID != l.Own.Member {
-			continue
+			return
 		}
-		checks.Go(func() { failures[i] = errors.Join(l.checkArrived(ctx, move, m), l.checkLeft(ctx, move, m)) })
-	}
-	checks.Wait()
+		failures[i] = errors.Join(l.checkArrived(ctx, move, m), l.checkLeft(ctx, move, m))
+	})
 	return errors.Join(append(failures, ctx.Err())...)
 }
 

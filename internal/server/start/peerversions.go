@@ -5,11 +5,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
-	"sync"
 	"syscall"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -44,19 +45,10 @@ func (p PeerVersion) IsStopped() bool {
 
 // AskVersions asks all members except self for their versions, in parallel.
 func AskVersions(ctx context.Context, client *peers.Client, self Identity, members []membership.Member) []PeerVersion {
-	var all []PeerVersion
-	for _, m := range members {
-		if m.ID != self.Member {
-			all = append(all, PeerVersion{Member: m})
-		}
-	}
-
-	var asked sync.WaitGroup
-	for i := range all {
-		asked.Go(func() { all[i] = askVersion(ctx, client.WithTimeout(versionTimeout), self.Cluster, all[i].Member) })
-	}
-	asked.Wait()
-	return all
+	others := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool { return m.ID == self.Member })
+	return chans.Gather(others, func(m membership.Member) PeerVersion {
+		return askVersion(ctx, client.WithTimeout(versionTimeout), self.Cluster, m)
+	})
 }
 
 func askVersion(ctx context.Context, client *peers.Client, cluster uint64, m membership.Member) PeerVersion {

@@ -15,6 +15,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
 
@@ -253,22 +254,18 @@ func (t *TCPProxy) orderEndpoints() []*endpoint {
 // retryDown tries the endpoints that are down, once per RetryDelay, until ctx ends.
 func (t *TCPProxy) retryDown(ctx context.Context) {
 	for deadline.Sleep(ctx, t.cfg.RetryDelay) {
-		var trying sync.WaitGroup
-		for _, e := range t.downEndpoints() {
-			trying.Go(func() {
-				conn, err := t.dialEndpoint(ctx, e)
-				if err == nil {
-					_ = conn.Close() // the connection was only a test
-				}
+		chans.Each(t.downEndpoints(), func(_ int, e *endpoint) {
+			conn, err := t.dialEndpoint(ctx, e)
+			if err == nil {
+				_ = conn.Close() // the connection was only a test
+			}
 
-				// If ctx has ended, it may have aborted the dial. The result then says nothing
-				// about the endpoint.
-				if ctx.Err() == nil {
-					t.recordResult(e, err)
-				}
-			})
-		}
-		trying.Wait()
+			// If ctx has ended, it may have aborted the dial. The result then says nothing
+			// about the endpoint.
+			if ctx.Err() == nil {
+				t.recordResult(e, err)
+			}
+		})
 	}
 }
 

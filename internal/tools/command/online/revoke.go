@@ -10,7 +10,6 @@ import (
 	"math"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -18,6 +17,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/protocol"
@@ -269,14 +269,10 @@ func askRevokers(ctx context.Context, a *remote.Access, urls []string) (found re
 	urls = slices.Compact(slices.Sorted(slices.Values(slices.Concat(client.URLs, urls))))
 	pages, errs := make([]protocol.DolmenVersion, len(urls)), make([]error, len(urls))
 	arrivals := make([]time.Time, len(urls))
-	var asking sync.WaitGroup
-	for i, url := range urls {
-		asking.Go(func() {
-			errs[i] = client.GetJSON(ctx, url+protocol.DolmenVersionPath+"?"+protocol.UserParameter, &pages[i])
-			arrivals[i] = time.Now()
-		})
-	}
-	asking.Wait()
+	chans.Each(urls, func(i int, url string) {
+		errs[i] = client.GetJSON(ctx, url+protocol.DolmenVersionPath+"?"+protocol.UserParameter, &pages[i])
+		arrivals[i] = time.Now()
+	})
 
 	for i, url := range urls {
 		found.user = cmp.Or(found.user, pages[i].User)

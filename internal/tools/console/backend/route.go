@@ -8,9 +8,9 @@ import (
 	"net/http"
 	"regexp"
 	"slices"
-	"sync"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/state/site"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
@@ -100,11 +100,7 @@ func (r *route) probe(ctx context.Context) (role site.Role, responsive []string)
 	ctx, cancel := context.WithTimeout(ctx, max(silenceTimeout, r.access.DialTimeout))
 	defer cancel()
 	roles, failures := make([]site.Role, len(r.members.URLs)), make([]error, len(r.members.URLs))
-	var asking sync.WaitGroup
-	for i, url := range r.members.URLs {
-		asking.Go(func() { roles[i], failures[i] = askRole(ctx, r.members.HTTP, url) })
-	}
-	asking.Wait()
+	chans.Each(r.members.URLs, func(i int, url string) { roles[i], failures[i] = askRole(ctx, r.members.HTTP, url) })
 
 	for i, endpoint := range r.access.Endpoints {
 		if !errors.Is(failures[i], context.DeadlineExceeded) {

@@ -6,8 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/client/remote"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/state/site"
@@ -33,17 +33,13 @@ type Member struct {
 // reads must stay with one member, because the others may lag.
 func Connect(ctx context.Context, a *remote.Access, k revert.Keys) (*Member, error) {
 	members, errs := make([]*Member, len(a.Endpoints)), make([]error, len(a.Endpoints))
-	var asking sync.WaitGroup
-	for i, endpoint := range a.Endpoints {
+	chans.Each(a.Endpoints, func(i int, endpoint string) {
 		one := *a
 		one.Endpoints = []string{endpoint}
-		asking.Go(func() {
-			if members[i], errs[i] = connectMember(ctx, &one, k); errs[i] != nil {
-				errs[i] = one.ExplainFailure(ctx, errs[i])
-			}
-		})
-	}
-	asking.Wait()
+		if members[i], errs[i] = connectMember(ctx, &one, k); errs[i] != nil {
+			errs[i] = one.ExplainFailure(ctx, errs[i])
+		}
+	})
 
 	members = slices.DeleteFunc(members, func(m *Member) bool { return m == nil })
 	if len(members) == 0 {
