@@ -72,14 +72,8 @@ func (c *Client) hashAt(ctx context.Context, url string, revision int64) (hash d
 		return hash, fmt.Errorf("ask for a checksum: %w", err)
 	}
 
-	q := peerRequest{
-		method: http.MethodGet,
-		path:   hashPath,
-		header: http.Header{},
-		body:   body,
-		limit:  maxHashResponseBytes,
-	}
-	q.header.Set("Content-Type", "application/json")
+	q := post(hashPath, "application/json", body)
+	q.method, q.limit = http.MethodGet, maxHashResponseBytes // etcd expects a GET with a body
 	q.header.Set(ClusterHeader, types.ID(c.clusterID).String())
 
 	r, err := c.askURL(ctx, url, q)
