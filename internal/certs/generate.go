@@ -1,6 +1,7 @@
 package certs
 
 import (
+	"bytes"
 	"crypto/ecdsa"
 	"crypto/rand"
 	"crypto/tls"
@@ -9,7 +10,6 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
-	"io"
 	"math/big"
 	"net"
 	"path/filepath"
@@ -64,10 +64,7 @@ func GenerateSelfSigned(
 		kind, path string
 		content    []byte
 	}{{"key", keyFile, keyPEM}, {"cert", certFile, certPEM}} {
-		if err := files.WriteAtomic(fsys, file.path, func(w io.Writer) error {
-			_, err := w.Write(file.content)
-			return err
-		}, nil); err != nil {
+		if err := files.WriteFrom(fsys, file.path, bytes.NewReader(file.content)); err != nil {
 			return "", "", fmt.Errorf("generate a certificate: %w", err)
 		}
 		lg.Info("created "+file.kind+" file", zap.String("path", file.path))

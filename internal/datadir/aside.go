@@ -3,7 +3,6 @@ package datadir
 import (
 	"errors"
 	"fmt"
-	"io"
 	"path/filepath"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -112,10 +111,7 @@ func moveLog(from, to string) error {
 		if err != nil {
 			return err
 		}
-		err = files.WriteAtomic(fsys, filepath.Join(to, e.Name()), func(w io.Writer) error {
-			_, err := io.Copy(w, source)
-			return err
-		}, nil)
+		err = files.WriteFrom(fsys, filepath.Join(to, e.Name()), source)
 		if err = errors.Join(err, source.Close()); err != nil {
 			return err
 		}

@@ -3,9 +3,9 @@ package datadir
 import (
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"path/filepath"
+	"strings"
 
 	"github.com/dolmen-io/dolmen/internal/base/files"
 )
@@ -88,10 +88,7 @@ func ReadForceRecord(fsys files.System, dir string) (ForceRecord, error) {
 
 // Write makes the record durable.
 func (r ForceRecord) Write(fsys files.System, dir string) error {
-	err := files.WriteAtomic(fsys, ForceRecordPath(dir), func(w io.Writer) error {
-		_, err := io.WriteString(w, forceContents()[r])
-		return err
-	}, nil)
+	err := files.WriteFrom(fsys, ForceRecordPath(dir), strings.NewReader(forceContents()[r]))
 	if err != nil {
 		return fmt.Errorf("record the outcome of --force-new-cluster: %w", err)
 	}

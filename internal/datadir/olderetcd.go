@@ -1,7 +1,7 @@
 package datadir
 
 import (
-	"io"
+	"bytes"
 	"path/filepath"
 	"strings"
 
@@ -31,10 +31,7 @@ func (d *Directory) stopOlderEtcd() error {
 	if err := files.MkdirAllDurably(d.Files, d.memberPath(snapDir)); err != nil {
 		return err
 	}
-	return files.WriteAtomic(d.Files, filepath.Join(d.memberPath(snapDir), newest), func(w io.Writer) error {
-		_, err := w.Write(content)
-		return err
-	}, nil)
+	return files.WriteFrom(d.Files, filepath.Join(d.memberPath(snapDir), newest), bytes.NewReader(content))
 }
 
 // findNewestSnapFile returns the name of etcd's newest file *.snap, and that of its directory below

@@ -3,7 +3,6 @@ package datadir
 import (
 	"errors"
 	"fmt"
-	"io"
 	"path/filepath"
 	"strings"
 	"time"
@@ -48,10 +47,7 @@ func markOldDatabase(fsys files.System, dir string) error {
 	if warning == "" || files.Exists(fsys, note) {
 		return nil
 	}
-	return files.WriteAtomic(fsys, note, func(w io.Writer) error {
-		_, err := fmt.Fprintln(w, warning)
-		return err
-	}, nil)
+	return files.WriteFrom(fsys, note, strings.NewReader(warning+"\n"))
 }
 
 // DescribeOutdated returns a warning if path is a database that a conversion has put aside, or a

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"path/filepath"
 	"time"
 
@@ -31,10 +30,7 @@ func (s *Site) saveData(ctx context.Context, occasion string) (*site.SavedData, 
 	if err != nil {
 		return nil, err
 	}
-	err = files.WriteAtomic(files.OS(), path, func(w io.Writer) error {
-		_, err := io.Copy(w, snapshot)
-		return err
-	}, nil)
+	err = files.WriteFrom(files.OS(), path, snapshot)
 	if err = errors.Join(err, snapshot.Close()); err != nil {
 		return nil, fmt.Errorf("save the data of this site: %w", err)
 	}

@@ -8,6 +8,7 @@
 package files
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -136,6 +137,14 @@ func WriteAtomic(fsys System, path string, write func(io.Writer) error, ready fu
 
 	// The new name is durable only after the directory is synced.
 	return fsys.SyncDir(parentDir(path))
+}
+
+// WriteFrom is WriteAtomic for the content of a reader.
+func WriteFrom(fsys System, path string, content io.Reader) error {
+	return WriteAtomic(fsys, path, func(w io.Writer) error {
+		_, err := io.Copy(w, content)
+		return err
+	}, nil)
 }
 
 // WriteWithModTime is WriteAtomic for a short content. It also sets the modification time of the
@@ -369,8 +378,5 @@ func WriteJSON(fsys System, path string, value any) error {
 	if err != nil {
 		return err
 	}
-	return WriteAtomic(fsys, path, func(w io.Writer) error {
-		_, err := w.Write(append(content, '\n'))
-		return err
-	}, nil)
+	return WriteFrom(fsys, path, bytes.NewReader(append(content, '\n')))
 }
