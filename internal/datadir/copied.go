@@ -217,10 +217,10 @@ func (d *Directory) repairCopiedLog(log *wal.Log, restored *wal.Restored, applie
 	return nil
 }
 
-// dirSize returns the total size of the files in a directory, without subdirectories. It is 0 if
+// DirSize returns the total size of the files in a directory, without subdirectories. It is 0 if
 // there is no directory.
-func (d *Directory) dirSize(path string) (bytes int64, err error) {
-	entries, err := d.Files.ReadDir(path)
+func (o Options) DirSize(path string) (bytes int64, err error) {
+	entries, err := o.Files.ReadDir(path)
 	for _, e := range entries {
 		if info, err := e.Info(); err == nil {
 			bytes += info.Size()
@@ -251,7 +251,7 @@ func (d *Directory) removeLater(name string) error {
 
 	bytes := info.Size()
 	if info.IsDir() {
-		if bytes, err = d.dirSize(path); err != nil {
+		if bytes, err = d.DirSize(path); err != nil {
 			return err
 		}
 	}

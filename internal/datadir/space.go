@@ -152,15 +152,7 @@ func (o Options) onSameDevice(a, b string) bool {
 
 // exportBytes returns the total size of the temporary files that are being sent.
 func (o Options) exportBytes() (bytes int64) {
-	entries, err := o.Files.ReadDir(ExportDir(o.DataDir))
-	if err != nil {
-		return 0 // there are none
-	}
-	for _, e := range entries {
-		if info, err := e.Info(); err == nil {
-			bytes += info.Size()
-		}
-	}
+	bytes, _ = o.DirSize(ExportDir(o.DataDir)) // 0 if it cannot be read
 	return bytes
 }
 
