@@ -111,10 +111,8 @@ func readAccess(flags *pflag.FlagSet, environ []string) (*remote.Access, error) 
 	if flags.Changed("endpoints") || command.Getenv(environ, "ETCDCTL_ENDPOINTS") != "" {
 		a.AdviceFlags = endpointsFlag(a.Endpoints)
 	}
-	a.AdviceFlags += repeatTLSFlags(flags)
-	if name, _, _ := strings.Cut(a.User, ":"); flags.Changed("user") {
-		a.AdviceFlags += diagnosis.UserFlag(name)
-	}
+	user, _, _ := strings.Cut(a.User, ":")
+	a.AdviceFlags += repeatLoginFlags(flags, user)
 	return a, readClusterKey(a, flags, environ)
 }
 
@@ -160,6 +158,14 @@ func completeUserFlag(flags *pflag.FlagSet, environ []string) {
 // endpointsFlag returns --endpoints after a space, quoted for a shell.
 func endpointsFlag(endpoints []string) string {
 	return " --endpoints=" + command.Quote(strings.Join(endpoints, ","))
+}
+
+// repeatLoginFlags is repeatTLSFlags, and adds --user without its password if that was given.
+func repeatLoginFlags(flags *pflag.FlagSet, user string) string {
+	if flags.Changed("user") {
+		return repeatTLSFlags(flags) + diagnosis.UserFlag(user)
+	}
+	return repeatTLSFlags(flags)
 }
 
 // repeatTLSFlags returns the flags for certificates and the context that were given, quoted for a

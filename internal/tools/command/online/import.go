@@ -13,7 +13,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/dolmen-io/dolmen/internal/client/remote"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/revert"
@@ -143,10 +142,7 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 	c.Client = client.Client
 
 	// printResult needs these flags for the command that takes the import back.
-	c.flags = repeatTLSFlags(cmd.Flags())
-	if cmd.Flags().Changed("user") {
-		c.flags += diagnosis.UserFlag(client.Username)
-	}
+	c.flags = repeatLoginFlags(cmd.Flags(), client.Username)
 
 	messages := c.format.Messages(c.Process)
 	preview, err := c.printPreview(cmd.Context(), messages, file)

@@ -156,10 +156,7 @@ func newSurveyClient(
 	}
 	client.HTTP.Timeout = a.DialTimeout + cmp.Or(timeout, remote.StatusTimeout)
 
-	flags = repeatTLSFlags(cmd.Flags())
-	if cmd.Flags().Changed("user") {
-		flags += diagnosis.UserFlag(a.User)
-	}
+	flags = repeatLoginFlags(cmd.Flags(), a.User)
 	return client, flags, nil
 }
 

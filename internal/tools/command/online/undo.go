@@ -11,7 +11,6 @@ import (
 	"github.com/spf13/cobra"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/protocol/refusal"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
@@ -316,10 +315,7 @@ func (f *undoFlags) exportCommand(cmd *cobra.Command, c *pastClient, k revert.Ke
 		export += " --include-leased"
 	}
 
-	flags := repeatTLSFlags(cmd.Flags())
-	if cmd.Flags().Changed("user") {
-		flags += diagnosis.UserFlag(c.Username)
-	}
+	flags := repeatLoginFlags(cmd.Flags(), c.Username)
 	return c.conn.Access.CommandLine(export, flags)
 }
 

@@ -11,13 +11,13 @@ import (
 	"text/tabwriter"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
 	"github.com/dolmen-io/dolmen/internal/base/display"
 	"github.com/dolmen-io/dolmen/internal/base/input"
 	"github.com/dolmen-io/dolmen/internal/base/when"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/keyspace/past"
@@ -207,10 +207,7 @@ type advisor struct {
 }
 
 func newAdvisor(cmd *cobra.Command, c *pastClient) advisor {
-	a := advisor{client: c, accessFlags: repeatTLSFlags(cmd.Flags())}
-	if cmd.Flags().Changed("user") {
-		a.accessFlags += diagnosis.UserFlag(c.Username)
-	}
+	a := advisor{client: c, accessFlags: repeatLoginFlags(cmd.Flags(), c.Username)}
 
 	archive := pflag.NewFlagSet("", pflag.ContinueOnError)
 	new(pastArchive).addFlags(archive, nil, nil)
@@ -395,9 +392,4 @@ func withoutRemarks(all, shown []kubernetes.Remark) []kubernetes.Remark {
 	return slices.DeleteFunc(slices.Clone(all), func(r kubernetes.Remark) bool { return isShown[r] })
 }
 
-func countObjects(n int) string {
-	if n == 1 {
-		return "1 object"
-	}
-	return fmt.Sprintf("%d objects", n)
-}
+func countObjects(n int) string { return fmt.Sprint(n, " ", english.PluralWord(n, "object", "")) }
