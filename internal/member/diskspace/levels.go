@@ -332,10 +332,8 @@ func (m *Monitor) CheckRoomOfOthers(ctx context.Context, bytes int64) error {
 
 // Receive records the report of another member and returns this member's own.
 func (m *Monitor) Receive(r Report) Report {
-	members := m.cfg.Members()
-	at := slices.IndexFunc(members, func(other membership.Member) bool { return other.ID == r.Member })
-	if at >= 0 && r.Member != m.cfg.MemberID {
-		m.record(members[at], r)
+	if sender, found := membership.Find(m.cfg.Members(), r.Member); found && r.Member != m.cfg.MemberID {
+		m.record(sender, r)
 	}
 	return m.ownReport()
 }

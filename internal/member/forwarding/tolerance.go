@@ -188,13 +188,11 @@ func (f *Forwarder) RecheckStart(ctx context.Context, id uint64) membership.Faul
 
 // AskFaults is FaultsOf, but asks another member again. If that fails, its last answer counts.
 func (f *Forwarder) AskFaults(ctx context.Context, id uint64) membership.Faults {
-	faults, members := f.FaultsOf(id), f.cfg.Roster.Contacts()
-	at := slices.IndexFunc(members, func(m membership.Member) bool { return m.ID == id })
-	if at < 0 {
-		return faults
-	}
-	if p, err := f.cfg.AskProgress(ctx, members[at]); err == nil {
-		return f.faultsIn(id, p)
+	faults := f.FaultsOf(id)
+	if m, found := membership.Find(f.cfg.Roster.Contacts(), id); found {
+		if p, err := f.cfg.AskProgress(ctx, m); err == nil {
+			return f.faultsIn(id, p)
+		}
 	}
 	return faults
 }

@@ -213,7 +213,7 @@ func (in intent) findSelfIn(
 		return self, called
 	}
 
-	self, found := running.member(in.Self.ID)
+	self, found := membership.Find(running.members, in.Self.ID)
 
 	// The list may have this member under another ID than the flags give it, for example after
 	// "member add". So look for its peer URLs too. A member that joins this very cluster skips

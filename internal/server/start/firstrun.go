@@ -99,7 +99,7 @@ func (f *FirstRun) Run(ctx context.Context) error {
 	noAnswer, asksAll := time.After(silenceTime), false
 	for {
 		// Start an asker for each member that has none yet. Each answer can name further members.
-		self, _ := runningCluster{members: members}.member(f.intent.Self.ID)
+		self, _ := membership.Find(members, f.intent.Self.ID)
 		for _, m := range members {
 			if isSpared := self.IsLearner && m.IsLearner && !asksAll; !asked[m.ID] && !isSpared {
 				asked[m.ID] = true

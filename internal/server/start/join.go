@@ -324,11 +324,7 @@ func (mm *memberMatch) removePairs(ctx context.Context) {
 	mm.onlyRunning = unmatched
 }
 
-func sortedURLs(urls []string) []string {
-	urls = slices.Clone(urls)
-	slices.Sort(urls)
-	return urls
-}
+func sortedURLs(urls []string) []string { return slices.Sorted(slices.Values(urls)) }
 
 // checkVersions returns an error if this program cannot join a cluster because of its version. It
 // asks the voters except self, and learners until one member has reported a version of the cluster.
@@ -467,16 +463,6 @@ func (c runningCluster) expects(peerURLs []string) bool {
 	return slices.ContainsFunc(c.members, func(m membership.Member) bool {
 		return !m.HasRun() && slices.Equal(sortedURLs(m.PeerURLs), sortedURLs(peerURLs))
 	})
-}
-
-// member returns the member with an ID, and whether there is one.
-func (c runningCluster) member(id uint64) (membership.Member, bool) {
-	for _, m := range c.members {
-		if m.ID == id {
-			return m, true
-		}
-	}
-	return membership.Member{}, false
 }
 
 // CheckRestartFlags compares the flags of a restarted member with v, the membership in its state.

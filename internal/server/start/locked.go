@@ -35,7 +35,7 @@ func (s Starter) CheckStaysLocked(eng engine.Engine, from Result) error {
 		return err
 	}
 	// A member that was stopped in its first run may not find itself in its log yet.
-	self, _ := runningCluster{members: slices.Concat(committed, from.InitialMembers)}.member(from.Member)
+	self, _ := membership.Find(slices.Concat(committed, from.InitialMembers), from.Member)
 	return s.checkStaysLocked(self)
 }
 

@@ -190,6 +190,14 @@ func clusterID(members []Member, more []byte) uint64 {
 
 func byID(m Member, id uint64) int { return cmp.Compare(m.ID, id) }
 
+// Find returns the member with an ID, or the zero Member and false.
+func Find(members []Member, id uint64) (Member, bool) {
+	if i := slices.IndexFunc(members, func(m Member) bool { return m.ID == id }); i >= 0 {
+		return members[i], true
+	}
+	return Member{}, false
+}
+
 // ChangeKind is the kind of a membership change; its values are those of raftpb.ConfChangeType.
 type ChangeKind int32
 

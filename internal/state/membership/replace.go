@@ -146,7 +146,7 @@ func (m Member) unreachablePeerURLs() []string {
 // Errors: ErrReplaced, ErrNotLost, ErrVoterDown with the names of these voters, ErrLearnerNotReady,
 // and ErrTooManyLearners if it is unclear which learner is the new member.
 func (r Replacement) Next(members []Member, health func(id uint64) Health) (Change, error) {
-	lost, lostIsMember := r.findLost(members)
+	lost, lostIsMember := Find(members, r.Lost)
 	successor, err := r.FindSuccessor(members)
 	if err != nil {
 		return Change{}, err
@@ -190,22 +190,13 @@ func (r Replacement) Next(members []Member, health func(id uint64) Health) (Chan
 // one. An attempt with other peer URLs may have left a learner that has never run, and by default a
 // cluster accepts only one learner.
 func (r Replacement) FindDisplaced(members []Member, health func(id uint64) Health) (learner Member, found bool) {
-	_, lostIsMember := r.findLost(members)
+	_, lostIsMember := Find(members, r.Lost)
 	successor, err := r.FindSuccessor(members)
 	addsLearner := lostIsMember && health(r.Lost) == Down && err == nil && successor.ID == 0
 
 	members = WithoutReplicas(members)
 	i := slices.IndexFunc(members, func(m Member) bool { return m.IsLearner && !m.HasRun() && health(m.ID) == Down })
 	if !addsLearner || i < 0 {
-		return Member{}, false
-	}
-	return members[i], true
-}
-
-// findLost returns the lost member, and whether it is still in the cluster.
-func (r Replacement) findLost(members []Member) (lost Member, found bool) {
-	i := slices.IndexFunc(members, func(m Member) bool { return m.ID == r.Lost })
-	if i < 0 {
 		return Member{}, false
 	}
 	return members[i], true
@@ -223,7 +214,7 @@ func (r Replacement) findLost(members []Member) (lost Member, found bool) {
 //
 // Error: ErrTooManyLearners if several learners could be the successor.
 func (r Replacement) FindSuccessor(members []Member) (Member, error) {
-	lost, lostIsMember := r.findLost(members) // the zero Member if the lost one is already removed
+	lost, lostIsMember := Find(members, r.Lost) // the zero Member if the lost one is already removed
 	urlsGiven := r.PeerURLs != nil
 
 	var learners []Member

@@ -1,7 +1,5 @@
 package membership
 
-import "slices"
-
 // Roster lists the members of a cluster as one of them sees them. A job takes the shortest list
 // that serves it, because a cluster can have a hundred learners and read replicas. Each call reads
 // the present members. Any goroutine may use a Roster.
@@ -38,11 +36,8 @@ func (r Roster) OtherVoters() []Member {
 
 // Own returns the entry of Self. It is zero while a joining member has not applied its addition.
 func (r Roster) Own() Member {
-	all := r.All()
-	if at := slices.IndexFunc(all, func(m Member) bool { return m.ID == r.Self }); at >= 0 {
-		return all[at]
-	}
-	return Member{}
+	self, _ := Find(r.All(), r.Self)
+	return self
 }
 
 // Role returns the role of Self.

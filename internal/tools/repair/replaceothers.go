@@ -25,8 +25,8 @@ var errLookAgain = errors.New("the view of the cluster is outdated")
 // if changes of others have made the replacement impossible or needless. Otherwise
 // membership.ErrReplaced means that c.successor is a voter in v.
 func (c *replacer) trackSuccessor(v *clusterView) error {
-	_, hasLost := v.member(c.lost.ID)
-	if _, found := v.member(c.target.Successor); !found && c.target.Successor != 0 {
+	_, hasLost := membership.Find(v.members, c.lost.ID)
+	if _, found := membership.Find(v.members, c.target.Successor); !found && c.target.Successor != 0 {
 		// The removal is expected if the lost member is back, or if this call has advised it.
 		isExpected := hasLost && (v.health(c.lost.ID) != membership.Down || c.dispensable == c.successor.ID)
 		if !isExpected {
@@ -44,7 +44,7 @@ func (c *replacer) trackSuccessor(v *clusterView) error {
 		}
 		c.target.Successor = found.ID
 	}
-	successor, hasSuccessor := v.member(c.target.Successor)
+	successor, hasSuccessor := membership.Find(v.members, c.target.Successor)
 	if hasSuccessor {
 		c.successor = successor
 	}

@@ -41,15 +41,6 @@ func (v *clusterView) find(id uint64) *diagnosis.Member {
 	return nil
 }
 
-// member returns the member with an ID, and whether the cluster has it.
-func (v *clusterView) member(id uint64) (membership.Member, bool) {
-	i := slices.IndexFunc(v.members, func(m membership.Member) bool { return m.ID == id })
-	if i < 0 {
-		return membership.Member{}, false
-	}
-	return v.members[i], true
-}
-
 // voterLabels returns the labels of the voters in v.members.
 func (v *clusterView) voterLabels() (labels []string) {
 	for _, m := range v.members {
