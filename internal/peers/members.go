@@ -10,13 +10,13 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/member/operations"
 	"github.com/dolmen-io/dolmen/internal/protocol"
 	"github.com/dolmen-io/dolmen/internal/request"
@@ -93,24 +93,16 @@ const downgradePath = "/downgrade/enabled"
 // before the call, and leaves out those that fail to. It requests downgradePath, because etcd and
 // all versions of Dolmen make a linearizable read before they answer there.
 func (c *Client) CaughtUp(ctx context.Context, members []membership.Member) iter.Seq[membership.Member] {
-	return func(yield func(membership.Member) bool) {
-		var asking sync.WaitGroup
-		defer asking.Wait()
-		ctx, cancel := context.WithCancel(ctx)
-		defer cancel()
-
-		results := make(chan *membership.Member, len(members)) // nil for a failure
-		for _, m := range members {
-			asking.Go(func() {
-				if r, err := c.ask(ctx, m.PeerURLs, get(downgradePath)); err == nil && r.status == http.StatusOK {
-					results <- &m
-				} else {
-					results <- nil
-				}
-			})
+	ask := func(ctx context.Context, m membership.Member) (membership.Member, error) {
+		r, err := c.ask(ctx, m.PeerURLs, get(downgradePath))
+		if err == nil && r.status != http.StatusOK {
+			err = r.statusError()
 		}
-		for range members {
-			if m := <-results; m != nil && !yield(*m) {
+		return m, err
+	}
+	return func(yield func(membership.Member) bool) {
+		for m, err := range chans.AskEach(ctx, members, ask) {
+			if err == nil && !yield(m) {
 				return
 			}
 		}

@@ -7,12 +7,12 @@ import (
 	"io"
 	"math"
 	"os"
-	"sync"
 	"sync/atomic"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/encoding/protodelim"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/client/feed"
 )
 
@@ -33,13 +33,7 @@ func (s *session) recordBacklog(ctx context.Context, first int64) (*backlog, err
 		return nil, err
 	}
 
-	ctx, cancel := context.WithCancel(ctx)
-	var recording sync.WaitGroup
 	b := &backlog{file: f}
-	b.stop = func() {
-		cancel()
-		recording.Wait()
-	}
 	b.discard = func() {
 		b.stop()
 		remove()
@@ -55,7 +49,9 @@ func (s *session) recordBacklog(ctx context.Context, first int64) (*backlog, err
 		}
 		return s.Backup.CheckSpace()
 	}
-	recording.Go(func() { _ = s.watch(ctx, s.control, &feed.Gatherer{Next: first}, record) })
+	b.stop = chans.Start(ctx, func(ctx context.Context) {
+		_ = s.watch(ctx, s.control, &feed.Gatherer{Next: first}, record)
+	})
 	return b, nil
 }
 

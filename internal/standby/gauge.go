@@ -9,6 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 )
 
@@ -152,9 +153,7 @@ func (s *session) startGauge(ctx context.Context) (stop func(), err error) {
 	}
 	s.gauge, s.backlogLimit = &gauge{last: first}, chooseBacklogLimit(first, &s.downloads)
 
-	ctx, cancel := context.WithCancel(ctx)
-	var polling sync.WaitGroup
-	polling.Go(func() {
+	return chans.Start(ctx, func(ctx context.Context) {
 		for deadline.Sleep(ctx, gaugeInterval) {
 			// If etcd does not answer, the deadlines of watch and snapshot still protect it.
 			if u, err := s.control.readUsage(ctx); err == nil {
@@ -162,11 +161,7 @@ func (s *session) startGauge(ctx context.Context) (stop func(), err error) {
 				s.gauge.add(u)
 			}
 		}
-	})
-	return func() {
-		cancel()
-		polling.Wait()
-	}, nil
+	}), nil
 }
 
 // guard returns a job that runs until check fails.

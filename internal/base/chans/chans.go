@@ -2,7 +2,11 @@
 // calls side by side.
 package chans
 
-import "sync"
+import (
+	"context"
+	"iter"
+	"sync"
+)
 
 // IsClosed reports whether a channel is closed. No values may be sent on the channel.
 func IsClosed(ch <-chan struct{}) bool {
@@ -38,4 +42,43 @@ func Each[T any](items []T, do func(i int, item T)) {
 		running.Go(func() { do(i, item) })
 	}
 	running.Wait()
+}
+
+// AskEach calls ask for all items at once, and yields the results as they arrive. The remaining
+// calls are canceled and awaited when the loop ends.
+func AskEach[T, R any](ctx context.Context, items []T, ask func(context.Context, T) (R, error)) iter.Seq2[R, error] {
+	type result struct {
+		answer R
+		err    error
+	}
+	return func(yield func(R, error) bool) {
+		ctx, cancel := context.WithCancel(ctx)
+		var asking sync.WaitGroup
+		defer asking.Wait()
+		defer cancel()
+
+		results := make(chan result, len(items))
+		for _, item := range items {
+			asking.Go(func() {
+				answer, err := ask(ctx, item)
+				results <- result{answer, err}
+			})
+		}
+		for range items {
+			if r := <-results; !yield(r.answer, r.err) {
+				return
+			}
+		}
+	}
+}
+
+// Start calls run on a goroutine. stop cancels its context and waits for it, and may be repeated.
+func Start(ctx context.Context, run func(context.Context)) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var running sync.WaitGroup
+	running.Go(func() { run(ctx) })
+	return func() {
+		cancel()
+		running.Wait()
+	}
 }

@@ -8,12 +8,12 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"sync"
 	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/base/errs"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -212,11 +212,8 @@ func (r *Repairer) repairAtStart(ctx context.Context, patience time.Duration) er
 		zap.String("damage", r.Record().Damage.Reason), telemetry.WaitsFor("a copy of the data, to repair the engine"))
 
 	// The reports make the voters keep their logs, and keep the leader from replacing this member.
-	ctx, cancel := context.WithCancel(ctx)
-	var reporting sync.WaitGroup
-	defer reporting.Wait()
-	defer cancel()
-	reporting.Go(func() { _ = reporter.Run(ctx) })
+	stopReports := chans.Start(ctx, func(ctx context.Context) { _ = reporter.Run(ctx) })
+	defer stopReports()
 
 	var pause time.Duration
 	for end := time.Now().Add(patience); ; {

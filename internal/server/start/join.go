@@ -4,10 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"iter"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/version"
@@ -15,6 +13,7 @@ import (
 	"go.etcd.io/etcd/pkg/v3/netutil"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/base/deadline"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/peers"
@@ -139,36 +138,6 @@ func (s Starter) findCluster(ctx context.Context, flags config.InitialCluster) (
 	}
 }
 
-// askEach calls ask for all URLs in parallel, and yields the results as they arrive. The remaining
-// calls are canceled and awaited when the loop ends.
-func askEach[T any](
-	ctx context.Context, urls []string, ask func(ctx context.Context, url string) (T, error),
-) iter.Seq2[T, error] {
-	type result struct {
-		answer T
-		err    error
-	}
-	return func(yield func(T, error) bool) {
-		ctx, cancel := context.WithCancel(ctx)
-		var asking sync.WaitGroup
-		defer asking.Wait()
-		defer cancel()
-
-		results := make(chan result, len(urls))
-		for _, url := range urls {
-			asking.Go(func() {
-				answer, err := ask(ctx, url)
-				results <- result{answer, err}
-			})
-		}
-		for range urls {
-			if r := <-results; !yield(r.answer, r.err) {
-				return
-			}
-		}
-	}
-}
-
 // askAny asks the members at the URLs in parallel, and returns a response with a list of members.
 // If there is none, the error has a reason for each URL.
 //
@@ -188,7 +157,7 @@ func (s Starter) askAny(ctx context.Context, urls []string, flags config.Initial
 
 	var best runningCluster
 	var reasons []error
-	for running, err := range askEach(ctx, urls, ask) {
+	for running, err := range chans.AskEach(ctx, urls, ask) {
 		if err == nil && len(running.members) == 0 { // etcd can answer with an empty list while it starts
 			err = fmt.Errorf("%w: %s knows no member yet", peers.ErrStarting, running.url)
 		}

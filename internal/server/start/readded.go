@@ -8,6 +8,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
@@ -40,7 +41,7 @@ func (s Starter) CheckReadded(ctx context.Context, eng engine.Engine, from Resul
 		return s.askCluster(ctx, url, newClusterTimeout)
 	}
 	var listed []membership.Member
-	for running, err := range askEach(ctx, otherURLs(flags), ask) {
+	for running, err := range chans.AskEach(ctx, otherURLs(flags), ask) {
 		if err == nil && running.id == from.Cluster && running.listComplete {
 			listed = running.members
 			break
@@ -88,7 +89,7 @@ func (s Starter) removeRedundantCopies(ctx context.Context, self uint64, members
 		ask := func(ctx context.Context, url string) (bool, error) { return client.HasCommitted(ctx, url, last) }
 		reasons := fmt.Errorf("no member has confirmed its last entry %d of term %d",
 			last.GetIndex(), last.GetTerm())
-		for hasIt, err := range askEach(ctx, urls, ask) {
+		for hasIt, err := range chans.AskEach(ctx, urls, ask) {
 			if hasIt {
 				return datadir.RemoveAside(fsys, dir)
 			}

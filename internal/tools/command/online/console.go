@@ -8,11 +8,11 @@ import (
 	"net/http"
 	neturl "net/url"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/tools/command"
 	"github.com/dolmen-io/dolmen/internal/tools/console"
 	"github.com/dolmen-io/dolmen/internal/tools/console/backend"
@@ -115,11 +115,8 @@ func (c *consoleCall) serve(ctx context.Context) error {
 	defer removeBrowserFile()
 
 	// The endpoints are checked in the background. On return, cancel ends the check before Wait.
-	var checking sync.WaitGroup
-	defer checking.Wait()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	checking.Go(func() { c.warnOfAccess(ctx) })
+	stopCheck := chans.Start(ctx, c.warnOfAccess)
+	defer stopCheck()
 
 	server := &http.Server{Handler: handler, ReadHeaderTimeout: headerTimeout}
 	stopWatching := context.AfterFunc(ctx, func() { _ = server.Close() })

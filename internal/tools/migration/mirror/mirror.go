@@ -19,7 +19,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -27,6 +26,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/base/chans"
 	"github.com/dolmen-io/dolmen/internal/client/feed"
 	"github.com/dolmen-io/dolmen/internal/client/rpcerr"
 )
@@ -145,15 +145,12 @@ func Run(ctx context.Context, o Options) error {
 	// The keeper renews the leases of the new cluster until m.run returns. It ignores the end of
 	// ctx, because m.run may still be cleaning up then. stopKeeper starts the final renewal, which
 	// gives the clients or the next mirror the whole TTL to take over.
-	keeperCtx, stopKeeper := context.WithCancel(context.WithoutCancel(ctx))
-	var (
-		keeper   sync.WaitGroup
-		renewErr error // of the final renewal
-	)
-	keeper.Go(func() { renewErr = newLeaseKeeper(to, m.leases.foreign).run(keeperCtx) })
+	var renewErr error // of the final renewal
+	stopKeeper := chans.Start(context.WithoutCancel(ctx), func(ctx context.Context) {
+		renewErr = newLeaseKeeper(to, m.leases.foreign).run(ctx)
+	})
 	err = m.run(ctx)
 	stopKeeper()
-	keeper.Wait()
 
 	switch {
 	case err != nil: // an error of the mirror itself matters more than renewErr
