@@ -53,20 +53,6 @@ func (m Metrics) Value(name string, labels ...string) Number {
 	return largest
 }
 
-// Sum returns the sum of the series of a metric in which a label has a value. It is unknown if the
-// member lacks the metric.
-func (m Metrics) Sum(name, label, value string) (sum Number) {
-	if m[name] == nil {
-		return unknown
-	}
-	for _, series := range m[name].GetMetric() {
-		if labelOf(series, label) == value {
-			sum += valueOf(series)
-		}
-	}
-	return sum
-}
-
 // MemberID returns the ID of the member that the metrics describe, or "".
 func (m Metrics) MemberID() string {
 	if series := m["etcd_server_id"].GetMetric(); len(series) > 0 {

@@ -106,10 +106,6 @@ type Peers interface {
 	// AskProgram asks a member what it runs.
 	AskProgram(ctx context.Context, m membership.Member) (protocol.Program, error)
 
-	// ReportDisk sends this member's disk report to another member, and returns that member's
-	// report.
-	ReportDisk(ctx context.Context, m membership.Member, own diskspace.Report) (diskspace.Report, error)
-
 	// Promote asks the leader to promote a learner in an administrator's name, and returns all
 	// members after the promotion.
 	Promote(

@@ -53,28 +53,23 @@ type session struct {
 	hasEnded bool
 }
 
-// replace closes the connection of a session and sets another one. A session that has ended closes
-// that too.
-func (s *session) replace(c Cluster, signedIn bool) {
+// disconnect closes the connection of a session, and forgets its password.
+func (s *session) disconnect() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.cluster != nil {
 		_ = s.cluster.Close() // a page that is still being read shows the error
 	}
-	s.cluster, s.signedIn = c, signedIn
+	s.cluster, s.signedIn = nil, false
 	s.submissions.forget()
-	if s.hasEnded && c != nil {
-		_ = c.Close() // it has no request in flight
-		s.cluster = nil
-	}
 }
 
-// end closes the connection of a session for good, and forgets its password.
+// end is disconnect for good.
 func (s *session) end() {
 	s.mu.Lock()
 	s.hasEnded = true
 	s.mu.Unlock()
-	s.replace(nil, false)
+	s.disconnect()
 }
 
 // connection returns the connection of a session. If it has none, connection connects without a

@@ -225,7 +225,7 @@ func (s *Server) logIn(ctx context.Context, b *host.Browser, name, password stri
 func (s *Server) signOut(current *session) {
 	switch {
 	case s.Member == nil:
-		current.replace(nil, false)
+		current.disconnect()
 	case current.key.id != "": // otherwise other browsers share the session, and it has no password
 		s.sessions.end(current)
 	}

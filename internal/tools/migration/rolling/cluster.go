@@ -15,7 +15,6 @@ import (
 // Cluster is the state of a cluster at one moment. It exists only if a majority has answered.
 type Cluster struct {
 	ID      uint64
-	Version string
 	Leader  uint64 // 0 if no member knows a leader
 	Alarms  []string
 	Auth    bool
