@@ -296,7 +296,7 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, keys selection) (s
 			r.say(explain(r.findCause(ctx, err))), result.Restored+result.Deleted))}
 	}
 
-	// The result page offers to undo all revisions of the write, which could also undo the changes of
+	// The result page offers to undo the whole span, which could also undo the changes of
 	// other clients. So pass on how many keys this write has changed. The preview of the undo
 	// compares that with the number of keys that it finds.
 	var ownKeys int64 // 0 turns the comparison off
