@@ -14,7 +14,7 @@ func TestProgram(t *testing.T) {
 	require.NoError(t, etcd.CheckUpgrade(), "a cluster moves from etcd to any version")
 
 	require.False(t, old.IsDolmen())
-	require.EqualError(t, old.CheckUpgrade(), "runs Dolmen 1.3.0+dd16c71; install 1.5 there first")
+	require.EqualError(t, old.CheckUpgrade(), "runs Dolmen 1.3.0+dd16c71; install 1.6 there first")
 	require.False(t, Program{Dolmen: "v0.0.0-20261221103844-69d9d9ba0000"}.IsDolmen())
 
 	for _, version := range []string{"1.6.0", "1.6.0+b9e980f.dirty", "1.10.2", release.Version()} {

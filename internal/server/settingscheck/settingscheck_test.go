@@ -97,7 +97,7 @@ func TestSkippedVersion(t *testing.T) {
 	own.compare(t.Context())
 	own.compare(t.Context())
 	require.Equal(t, 1, lines.Len())
-	require.Contains(t, lines.All()[0].Message, "runs Dolmen 1.2.0; install 1.5 there first")
+	require.Contains(t, lines.All()[0].Message, "runs Dolmen 1.2.0; install 1.6 there first")
 	require.Equal(t, []string{"old"}, own.AskLearnerTerms(t.Context()).Unaware)
 }
 
