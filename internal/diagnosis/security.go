@@ -151,7 +151,7 @@ func accessChecks() []SecurityCheck {
 			Key: key, Sentence: sentence, Page: "security.md#stricter-than-etcd",
 			Advice: setStrict,
 			told:   bySettings(func(s protocol.Settings) bool { return s["strict-security"] == "" }),
-			seen:   func(m *Member) protocol.Exposure { return seenOpenIf(m.isEtcd()) },
+			seen:   func(m *Member) protocol.Exposure { return seenOpenIf(m.isOlder()) },
 		}
 	}
 
@@ -166,8 +166,8 @@ func accessChecks() []SecurityCheck {
 
 	emptyLogin := strict("empty-passwords", "a login with an empty password can succeed")
 	emptyLogin.Page, emptyLogin.Advice = "users.md#certificates-as-users", "Run the present Dolmen"
-	emptyLogin.told = func(_ *Cluster, _ *Member, _ protocol.Settings, f *protocol.SecurityFacts) protocol.Exposure {
-		return openIf(!f.RefusesEmptyPasswords)
+	emptyLogin.told = func(_ *Cluster, _ *Member, s protocol.Settings, f *protocol.SecurityFacts) protocol.Exposure {
+		return openIf(s["strict-security"] == "" && !f.RefusesEmptyPasswords)
 	}
 
 	return []SecurityCheck{
@@ -273,9 +273,17 @@ func (c *Cluster) clearTextExposure(m *Member) protocol.Exposure {
 	return protocol.Unknown
 }
 
+// isOlder reports whether the member has answered, and runs a program without SecurityFacts.
+func (m *Member) isOlder() bool {
+	if m.Page != nil {
+		return m.Page.Settings != nil && m.Page.Security == nil
+	}
+	return m.Build != "" && m.Unread == ""
+}
+
 // TellsSecurity reports whether the member has told its SecurityFacts and its settings.
 func (m *Member) TellsSecurity() bool {
-	return m.page().Security != nil && m.Page.Settings[m.ID] != nil
+	return m.Page != nil && m.Page.Security != nil && m.Page.Settings[m.ID] != nil
 }
 
 // WithholdsSecurity reports whether the members have answered that the operator is no
@@ -283,7 +291,7 @@ func (m *Member) TellsSecurity() bool {
 func (c *Cluster) WithholdsSecurity() bool {
 	withholds := false
 	for _, m := range c.own() {
-		if m.page().Settings != nil {
+		if m.Page != nil && m.Page.Settings != nil {
 			return false
 		}
 		withholds = withholds || m.Page != nil
@@ -361,14 +369,14 @@ func (c *Cluster) ExplainUnknown(m *Member) string {
 	case m.Error != "":
 		return "it does not answer (" + m.Error + "). Start it, or correct --endpoints"
 	case m.TellsSecurity() && m.keyFileExposure() == protocol.Unknown:
-		return "it does not tell the mode of its cluster key. Check that file yourself"
+		return "it does not tell the mode of its cluster key. Check that file yourself, or upgrade the member"
 	case m.TellsSecurity() && c.clearTextExposure(m) == protocol.Unknown:
-		return "it has not looked for unencrypted states in its backup. See dolmen backup status"
+		return "it has not looked for unencrypted states in its backup. See dolmen backup status, or upgrade the member"
 	case m.TellsSecurity():
 		// The member has sent all its facts and settings. Only the check "authentication" can still
 		// be Unknown, because it does not trust a member that may be cut off from its cluster.
 		return "it serves no linearizable reads, so its users may be outdated. dolmen status says more"
-	case m.isEtcd():
+	case m.isOlder():
 		return "it runs " + m.Build + ", which does not tell its settings. Check its flags yourself, or upgrade it"
 	case m.Unread != "":
 		return "its pages cannot be read (" + m.Unread + "). Add a URL of its --listen-client-http-urls to --endpoints"

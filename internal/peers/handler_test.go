@@ -22,9 +22,7 @@ import (
 func TestBackupReport(t *testing.T) {
 	type report struct{ Target, Newest string }
 	want := report{"file:///backups", "lines/a"}
-	dolmen := httptest.NewServer(http.HandlerFunc(handler{
-		HandlerConfig{BackupReport: func() any { return want }, Logger: zap.NewNop()},
-	}.serveBackupReport))
+	dolmen := httptest.NewServer(handler{HandlerConfig{Logger: zap.NewNop()}}.serveJSON(func() any { return want }))
 	defer dolmen.Close()
 	etcd := httptest.NewServer(http.NotFoundHandler())
 	defer etcd.Close()
