@@ -131,7 +131,7 @@ func TestReportDisk(t *testing.T) {
 	require.NoError(t, err)
 	require.Zero(t, answer)
 	_, err = c.ReportDisk(t.Context(), membership.Member{PeerURLs: []string{broken.URL}}, own)
-	require.ErrorContains(t, err, "read what it says about its disk")
+	require.ErrorContains(t, err, "read the answer to "+diskPath)
 
 	res, err := dolmen.Client().Post(dolmen.URL, "", strings.NewReader("{"))
 	require.NoError(t, err)
