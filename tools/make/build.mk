@@ -10,10 +10,19 @@ CLUSTER ?= cluster.etcd
 GOARCH  ?= $(shell $(GO) env GOARCH)
 STATIC_OS ?= linux
 
+# A directory of `make release`. `make publish` takes it instead of OUT/release, and `make test-machine` instead of making the files.
+RELEASE ?=
+
+# Where `make publish` pushes: the host of a registry, which a path may follow.
+REGISTRY ?=
+
+# The tag that `make release-notes` compares with the version; empty skips that.
+TAG     ?=
+
 # For macOS the build ID stays: the linker derives LC_UUID from it, without which newer versions of macOS refuse a program.
 STATIC_LDFLAGS = -s -w $(if $(filter linux,$(STATIC_OS)),-buildid=) -X go.etcd.io/etcd/api/v3/version.GitSHA=$$(git rev-parse --short=7 HEAD 2>/dev/null || echo unknown)
 
-.PHONY: build run cluster static static-rocksdb release etcdctl clean help help-all deps known-go
+.PHONY: build run cluster static static-rocksdb release release-notes publish etcdctl clean help help-all deps known-go
 
 build: ## bin/dolmen, and bin/etcd, bin/etcdctl and bin/etcdutl as links to it
 	$(GO_ANY_VERSION) build -buildvcs=auto -o $(OUT)/dolmen ./cmd/dolmen
@@ -43,6 +52,13 @@ static-rocksdb: known-go ## bin/static/dolmen with the rocksdb engine, for this 
 release: ## bin/release: archives, packages and images for Linux on amd64 and arm64, and archives for macOS, with checksums and lists of their parts, made twice and compared
 	@OUT=$(OUT) tools/release.sh $(OUT)/release
 
+release-notes: ## bin/release-notes.md: this version's part of the changelog; fails if TAG is the tag of another version
+	@mkdir -p $(OUT)
+	@tools/notes.sh "$(TAG)" >$(OUT)/release-notes.md
+
+publish: ## pushes the images of `make release` and the Helm chart to REGISTRY, as in REGISTRY=registry.example.com/team; never replaces a published version
+	@tools/publish.sh "$(or $(RELEASE),$(OUT)/release)" "$(REGISTRY)"
+
 etcdctl: ## bin/etcdctl, etcd's own client at the version that the tests use, in the place of the link
 	rm -f $(OUT)/etcdctl
 	cd tests && $(GO) build -o ../$(OUT)/etcdctl go.etcd.io/etcd/etcdctl/v3
@@ -61,6 +77,7 @@ help: ## the common targets
 		test-release 'run the long suites; ONLY=test-sim selects one' \
 		bench 'compare the speed with etcd, on an idle machine' \
 		release 'build archives, packages and images in bin/release' \
+		publish 'push the images and the chart to REGISTRY' \
 		clean 'remove what was built, and the data of run and cluster' \
 		help-all 'list all targets, with each suite (test-*) and measurement (bench-*)'
 
@@ -69,4 +86,4 @@ help-all: ## this list
 	@awk -F ':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  %-22s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 deps: ## installs the Debian packages that the longer suites need; run it as root
-	.ci/deps compiler completion network lua rocksdb rpm images browser clients ceph haproxy patroni qemu machine
+	.ci/deps compiler completion network lua rocksdb rpm images registry browser clients ceph haproxy patroni qemu machine

@@ -23,11 +23,8 @@ ALL_KILLS ?= true
 # How many requests each client sends in `make test-clients`, beside a watch.
 REQUESTS ?= 100000
 
-# A directory of `make release`, whose files `make test-machine` takes instead of making them.
-RELEASE ?=
-
 .PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-swap test-replace36 test-kubeadm test-embedding
-.PHONY: test-clients test-surface test-packages test-machine test-arm64 test-images test-chart test-chart-short test-runaway test-undelete test-console test-kubernetes test-envtest
+.PHONY: test-clients test-surface test-packages test-machine test-arm64 test-images test-publish test-chart test-chart-short test-runaway test-undelete test-console test-kubernetes test-envtest
 
 #suite test-compat computes COMPAT_SEEDS=2 COMPAT_STEPS=1000 SHORT=-short
 test-compat: ## the long comparison with a real etcd, on each engine
@@ -100,6 +97,12 @@ test-arm64: ## the program for arm64, under qemu-user, takes turns with this mac
 test-images: static ## unpack the images from their OCI archives, and run them as compose files do; needs root, skopeo, umoci and curl; 2 minutes
 	cd tests && $(GO) test -tags images -count=1 -v -timeout 20m -exec 'unshare --pid --fork --kill-child --mount-proc' \
 		./images -args -program $(abspath $(OUT))/static/dolmen
+
+test-publish: ## publishes small images and the chart to a registry on loopback, reads them back, and checks the workflows; needs make deps and micromamba
+	.ci/chart-programs helm actionlint
+	PATH="$(CURDIR)/bin/programs/actionlint/bin:$$PATH" actionlint
+	cd tools/images && $(GO) test -count=1 ./publish
+	cd tests && $(GO) test -tags publish -count=1 -v -timeout 20m ./publish $(ARGS)
 
 #suite test-chart waits
 test-chart: ## the life of the Helm chart in a real control plane, with Helm 3, Helm 4 and kubectl apply; needs root and micromamba; about 10 minutes

@@ -1,4 +1,4 @@
-# An image from deploy/Dockerfile, in a registry that the nodes reach. Build it from the same version as this chart.
+# An image from deploy/Dockerfile, in a registry that the nodes reach. It must have the same version as this chart.
 image: dolmen
 
 # The name of the objects, which must not change later. It is fullnameOverride, or RELEASE-nameOverride, or else the release's name.
