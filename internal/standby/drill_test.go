@@ -40,7 +40,7 @@ func TestWatchesAfterDrill(t *testing.T) {
 			for range sourceWrites {
 				a.put("k", "real")
 			}
-			b.obeys(protocol.SiteFollow, protocol.SiteOrder{}, "")
+			b.obeys(protocol.SiteFollow, protocol.SiteOrder{}, "restart the drill's clients")
 			b.awaitEqual(a)
 
 			// Watches from before the drill, and from after a new list, get everything.

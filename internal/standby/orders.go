@@ -78,8 +78,12 @@ func (s *Site) follow(ctx context.Context, o protocol.SiteOrder) (*protocol.Site
 	if err := s.update(ctx, t, anyRevision, follow(source, p)); err != nil {
 		return nil, err
 	}
-	return s.done("This site is now the standby of %v, and fetches a copy. `dolmen status` shows the progress, "+
-		"and the file with the old data.", source), nil
+	answer := s.done("This site is now the standby of %v, and fetches a copy. `dolmen status` shows the progress, "+
+		"and the file with the old data.", source)
+	if r.Role == site.Drill {
+		answer.Say("Now restart the drill's clients. Otherwise they may keep its writes, and miss the source's events.")
+	}
+	return answer, nil
 }
 
 // askOtherCluster is askDetails, but fails for this cluster itself. Two clusters can have the same
