@@ -30,7 +30,6 @@ func TestTeamsPage(t *testing.T) {
 	t.Parallel()
 	setUp, removal, found := strings.Cut(readText(t, docs+"teams.md"), "\n## Remove a team\n")
 	require.True(t, found)
-	setUp, _, _ = strings.Cut(setUp, "\n## Rotate a certificate\n")
 	r := newReader(t, false)
 	r.follow(setUp)
 	r.run("cp access.yaml both.yaml")
@@ -119,7 +118,8 @@ func TestTeamsPage(t *testing.T) {
 // when the page says so, and sees no error.
 func TestRotation(t *testing.T) {
 	t.Parallel()
-	r, rest := newReader(t, false), readText(t, docs+"teams.md")
+	r := newReader(t, false)
+	_, rest, _ := strings.Cut(readText(t, docs+"revoke.md"), startAnew)
 	followUntil := func(words string) {
 		part, after, found := strings.Cut(rest, words)
 		require.True(t, found, words)
@@ -168,7 +168,7 @@ func TestRotation(t *testing.T) {
 	followUntil("When all clients log in")
 	stop()
 	stop = work("renewed", "shop-b", "second-secret")
-	followUntil("\n## Remove a team\n")
+	r.follow(rest)
 	stop()
 
 	// The old credentials have ended, and the client that was missed is named.
