@@ -305,10 +305,7 @@ func (d *Directory) openEtcd(ctx context.Context) (*etcdfile.File, error) {
 func (d *Directory) waitForEtcd(ctx context.Context) (*etcdfile.File, error) {
 	path := d.memberPath(etcdDatabase)
 
-	// With a context that has already ended, Open tries once and does not wait for the lock.
-	noWait, cancel := context.WithCancel(ctx)
-	cancel()
-	file, err := etcdfile.Open(noWait, path)
+	file, err := etcdfile.TryOpen(path)
 	if !errors.Is(err, etcdfile.ErrLocked) || ctx.Err() != nil {
 		return file, err
 	}

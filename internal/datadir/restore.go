@@ -9,6 +9,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/backup/snapfile"
 	"github.com/dolmen-io/dolmen/internal/base/files"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
@@ -29,6 +30,10 @@ type RestoreOptions struct {
 	// Point is the point ID of the state, or empty if the restore has none. The ID of the new
 	// cluster depends on it.
 	Point string
+
+	// ChoosePoint, unless it is nil, replaces Point and BumpRevision when the snapshot has been
+	// imported. So its caller need not read the file too. Its error fails the restore.
+	ChoosePoint func(*etcdfile.Contents) (snapfile.PointID, error)
 
 	// ArchiveNotes tell the continuous backup of the new member from which state its timeline
 	// branches off. Each is written as JSON, under its name, into the directory of the backup.
@@ -111,7 +116,7 @@ const (
 // restored by either program form one cluster. But if a member has an ID that the old cluster also
 // had, Dolmen chooses another cluster ID than etcdutl: see membership.RestoredClusterID.
 func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, err error) {
-	file, err := etcdfile.Open(ctx, opts.Snapshot)
+	file, err := etcdfile.TryOpen(opts.Snapshot)
 	if err != nil {
 		return nil, err
 	}

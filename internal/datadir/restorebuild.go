@@ -100,10 +100,10 @@ func (r *restore) importSnapshot(
 	// As with etcdutl, the applied index is the number of initial members, see Restore.
 	at := state.Applied{Index: uint64(len(r.opts.Members)), Term: restoredTerm, ConfState: r.confState()}
 	contents, err := file.Import(ctx, eng, etcdfile.ImportOptions{
-		Position:     &at,
-		NewCluster:   true,
-		BumpRevision: r.opts.BumpRevision,
-		Progress:     r.opts.progressFunc("restoring", file.Size()),
+		Position:   &at,
+		NewCluster: true,
+		ChooseBump: r.chooseBump,
+		Progress:   r.opts.progressFunc("restoring", file.Size()),
 	})
 	if err != nil {
 		return nil, err
@@ -127,6 +127,17 @@ func (r *restore) importSnapshot(
 	}
 	contents.Members, contents.Removed = len(r.opts.Members), 0
 	return contents, errors.Join(eng.Commit(&batch), eng.Flush())
+}
+
+// chooseBump returns the amount by which the revision of the imported data is raised. It records
+// the result of RestoreOptions.ChoosePoint.
+func (r *restore) chooseBump(c *etcdfile.Contents) (int64, error) {
+	if r.opts.ChoosePoint == nil {
+		return r.opts.BumpRevision, nil
+	}
+	point, err := r.opts.ChoosePoint(c)
+	r.opts.Point = point.String()
+	return point.Bump, err
 }
 
 // confState returns the raft configuration with all initial members as voters.

@@ -215,11 +215,7 @@ func (d *Directory) resumeConversionToEtcd(ctx context.Context) (_ *EtcdData, er
 		return nil, err
 	}
 
-	// With a context that has already ended, Open does not wait for an etcd that runs on the
-	// directory.
-	noWait, cancel := context.WithCancel(ctx)
-	cancel()
-	file, err := etcdfile.Open(noWait, d.memberPath(etcdDatabase))
+	file, err := etcdfile.TryOpen(d.memberPath(etcdDatabase))
 	if err != nil {
 		return nil, err
 	}

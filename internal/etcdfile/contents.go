@@ -121,11 +121,7 @@ func (f *File) Scan(
 ) (_ *Contents, err error) {
 	defer func() { err = wrapPath(f.path, err) }()
 
-	if err := f.verifyPages(); err != nil {
-		return nil, err
-	}
-
-	s := newScanner(ctx, f.used)
+	s := newScanner(ctx, f.size) // scanPages replaces the size
 	s.fn, s.progress = fn, progress
 	if f.isPacked() {
 		err = s.scanPacked(f.f, f.length)
@@ -273,15 +269,25 @@ func newScanner(ctx context.Context, size int64) *scanner {
 	}
 }
 
-// scanPages reads all buckets of a bbolt file, whose pages the caller has verified.
-func (s *scanner) scanPages(f *File) error {
+// scanPages checks and reads all buckets of a bbolt file.
+func (s *scanner) scanPages(f *File) (err error) {
 	// Read the storage version in advance. It decides how records are checked, but the walk below
-	// reaches the bucket "meta" last.
-	meta, err := f.readMeta()
+	// reaches the bucket "meta" last. bbolt must not read it, because no page is checked yet.
+	s.contents.Size, err = checkPages(f.f, f.size, f.db.Info().PageSize, visitor{
+		bucket: func(name []byte) error {
+			if string(name) != bucketMeta {
+				return errSkipBucket
+			}
+			return nil
+		},
+		record: func(key, value []byte) error {
+			s.isFromNewerEtcd = s.isFromNewerEtcd || (string(key) == storageVersionKey && isNewer(string(value)))
+			return nil
+		},
+	})
 	if err != nil {
 		return err
 	}
-	s.isFromNewerEtcd = isNewer(meta.Version)
 
 	var kind bucket
 	_, err = checkPages(f.f, f.size, f.db.Info().PageSize, visitor{

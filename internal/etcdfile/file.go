@@ -81,10 +81,6 @@ type File struct {
 	size int64
 
 	trailer int64 // the length of the trailer, 0 if there is none
-
-	// used is the number of bytes in pages that bbolt has in use. For a packed file it equals size.
-	// verifyPages sets it.
-	used int64
 }
 
 // sectorSize divides the size of every bbolt file, whatever its page size. A remainder therefore
@@ -142,6 +138,13 @@ func Open(ctx context.Context, path string) (_ *File, err error) {
 		file.size, file.trailer = file.size-sha256.Size, sha256.Size
 	}
 	return file, nil
+}
+
+// TryOpen is Open, but returns ErrLocked at once if a running etcd member has the file open.
+func TryOpen(path string) (*File, error) {
+	ended, cancel := context.WithCancel(context.Background())
+	cancel()
+	return Open(ended, path)
 }
 
 // isPacked reports whether the file has Dolmen's packed format (see packed.go), and not bbolt's.
@@ -253,14 +256,9 @@ func (r *progressReader) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// verifyPages checks all pages, and sets f.used.
-func (f *File) verifyPages() (err error) {
-	if f.isPacked() {
-		f.used = f.size
-		return nil // a packed file has no pages, but a checksum that is verified when the file is read
-	}
-
-	f.used, err = checkPages(f.f, f.size, f.db.Info().PageSize, visitor{})
+// verifyPages checks all pages of a file that is not packed.
+func (f *File) verifyPages() error {
+	_, err := checkPages(f.f, f.size, f.db.Info().PageSize, visitor{})
 	return err
 }
 

@@ -302,7 +302,7 @@ func TestNewCluster(t *testing.T) {
 		ConfState: &raftpb.ConfState{Voters: []uint64{1, 2, 3}, AutoLeave: new(bool)},
 	}
 	c, err := open(t, export(t, from)).Import(t.Context(), to,
-		ImportOptions{Position: &at, NewCluster: true, BumpRevision: 1000})
+		ImportOptions{Position: &at, NewCluster: true, ChooseBump: bumpBy(1000)})
 	require.NoError(t, err)
 	require.Equal(t, int64(1031), c.Revision)
 	got := dump(t, to)
@@ -326,7 +326,7 @@ func TestNewCluster(t *testing.T) {
 
 	third := newEngine(t, "memory")
 	_, err = open(t, export(t, from)).Import(t.Context(), third,
-		ImportOptions{NewCluster: true, BumpRevision: 1<<63 - 1})
+		ImportOptions{NewCluster: true, ChooseBump: bumpBy(1<<63 - 1)})
 	require.ErrorContains(t, err, "the sum is too large")
 	_, err = open(t, export(t, from)).Import(t.Context(), to, ImportOptions{})
 	require.ErrorIs(t, err, ErrNotEmpty)
@@ -571,4 +571,8 @@ func TestDefragment(t *testing.T) {
 
 	require.NoError(t, os.WriteFile(path, make([]byte, 10_000), 0o600))
 	require.ErrorIs(t, Defragment(t.Context(), path), ErrDamaged)
+}
+
+func bumpBy(n int64) func(*Contents) (int64, error) {
+	return func(*Contents) (int64, error) { return n, nil }
 }

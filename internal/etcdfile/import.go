@@ -38,10 +38,10 @@ type ImportOptions struct {
 	// file. It is for files of etcd 3.5, see DecodeMembers.
 	Members *membership.View
 
-	// BumpRevision raises the revision by this number and marks all earlier revisions as compacted.
-	// So clients never see a lower revision after a restore than before it. Watches that resume at
-	// an older revision are canceled.
-	BumpRevision int64
+	// ChooseBump, which may be nil, is called when the whole file is read. Its result raises the
+	// revision, and all earlier revisions are marked as compacted unless it is 0. So clients never
+	// see a lower revision after a restore than before it. Its error fails the import.
+	ChooseBump func(*Contents) (int64, error)
 
 	// Progress, which may be nil, is called about once per MiB with the bytes of the records so
 	// far.
@@ -71,7 +71,13 @@ func (f *File) Import(ctx context.Context, eng engine.Engine, opts ImportOptions
 		contents.SetMembers(opts.Members)
 	}
 
-	if err := in.finish(contents, opts); err != nil {
+	var bump int64
+	if opts.ChooseBump != nil {
+		if bump, err = opts.ChooseBump(contents); err != nil {
+			return nil, err
+		}
+	}
+	if err := in.finish(contents, bump, opts); err != nil {
 		return nil, wrapPath(f.path, err)
 	}
 	if err := eng.Flush(); err != nil {
@@ -202,12 +208,12 @@ func (in *importer) commit() error {
 	return nil
 }
 
-// finish writes the remaining records: those for ImportOptions.BumpRevision and
+// finish writes the remaining records: those for ImportOptions.ChooseBump and
 // ImportOptions.Members, and the position in the raft log. The position is in the last batch, so
 // that the engine of an interrupted import does not claim to have applied any raft entry.
 //
 // c is the result of the file's scan. finish updates c if it raises the revision.
-func (in *importer) finish(c *Contents, opts ImportOptions) error {
+func (in *importer) finish(c *Contents, bump int64, opts ImportOptions) error {
 	at := opts.Position
 	if at == nil { // this is no restore, so the engine gets the position of the file
 		if err := c.checkPosition(); err != nil {
@@ -219,10 +225,10 @@ func (in *importer) finish(c *Contents, opts ImportOptions) error {
 		at = &state.Applied{Index: c.Index, Term: c.Term, ConfState: c.Conf}
 	}
 
-	if opts.BumpRevision > 0 {
-		bumped := mvcc.Revision{Main: c.Revision + opts.BumpRevision}
+	if bump > 0 {
+		bumped := mvcc.Revision{Main: c.Revision + bump}
 		if bumped.Main < c.Revision { // the sum has overflowed
-			return fmt.Errorf("revision %d cannot be raised by %d: the sum is too large", c.Revision, opts.BumpRevision)
+			return fmt.Errorf("revision %d cannot be raised by %d: the sum is too large", c.Revision, bump)
 		}
 
 		// As in etcd, two records raise the revision. The first is the new revision itself, with an

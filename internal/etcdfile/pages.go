@@ -69,6 +69,7 @@ type pageChecker struct {
 	seen     []uint64 // a bitmap with one bit for each page that is free, was read, or is spanned
 	buf      []byte   // reused by readPage
 	visit    visitor
+	skipped  bool // the visitor has left a bucket unread
 }
 
 // visitor receives the buckets of a file in order, each followed by its records. The bytes are valid
@@ -145,7 +146,7 @@ func checkPages(r io.ReaderAt, size int64, pageSize int, visit visitor) (int64, 
 	}
 
 	// Without a list, all remaining pages count as free.
-	for id := uint64(0); freelist != noFreelist && id < p.end; id++ {
+	for id := uint64(0); freelist != noFreelist && !p.skipped && id < p.end; id++ {
 		if !p.markSeen(id) {
 			return 0, p.pageError(id, "it is neither in use nor free")
 		}
@@ -437,6 +438,7 @@ func (p *pageChecker) checkBucket(id uint64, name, value []byte, depth int) erro
 	}
 	if p.visit.bucket != nil {
 		if err := p.visit.bucket(name); errors.Is(err, errSkipBucket) {
+			p.skipped = true
 			return nil
 		} else if err != nil {
 			return err

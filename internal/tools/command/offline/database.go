@@ -50,9 +50,7 @@ func (r *Report) checkEtcd(at datadir.Layout) error {
 // means that the database could not be checked.
 func (r *Report) checkDatabase(at datadir.Layout) (err error) {
 	path := at.EtcdDatabase
-	noWait, cancel := context.WithCancel(context.Background())
-	cancel() // with a canceled context, Open does not wait for a database that is in use
-	file, err := etcdfile.Open(noWait, path)
+	file, err := etcdfile.TryOpen(path)
 	switch {
 	case errors.Is(err, etcdfile.ErrLocked):
 		return fmt.Errorf("%w: %s", ErrInUse, path)

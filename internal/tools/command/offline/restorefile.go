@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"io"
 	"strings"
 	"time"
 
@@ -70,32 +69,47 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 		return err
 	}
 
-	o := datadir.RestoreOptions{Snapshot: file, SkipHashCheck: f.skipHash, BumpRevision: int64(f.bump)}
-
-	// describeCluster prints this as the end of the sentence "restore each other member ...".
-	howToRestoreOthers := "from the same file in the same way, which must print the same ID"
-
+	// The import finds the point ID. The file is read beforehand only if no import follows, or if
+	// the archive must be searched for the file's state.
 	own := f.readOwnArchive(ctx, p, m) // may be nil
+	var scanned *etcdfile.Contents
+	if own != nil || f.dryRun || f.lacksPointID(m) {
+		const verifyChecksum = false // the restore itself verifies it, unless --skip-hash-check is set
+		if scanned, err = scanSnapshot(ctx, p, file, verifyChecksum); err != nil {
+			return err
+		}
+	} else {
+		warnIfOutdated(p, file) // scanSnapshot does that in the other case
+	}
 
 	// The point ID of the file decides by how much the revisions are raised. Without one,
 	// --bump-revision does.
-	if f.fileAt() != "" {
-		id, err := f.findFilePoint(ctx, p, m, file, own)
-		if err != nil {
+	bar := p.ProgressBar()
+	o := datadir.RestoreOptions{Snapshot: file, SkipHashCheck: f.skipHash, Progress: bar.ProgressFunc()}
+	id := snapfile.PointID{Bump: int64(f.bump)}
+	switch {
+	case f.fileAt() == "":
+		f.noteFileRevisions(p)
+		o.BumpRevision = id.Bump
+	case scanned != nil:
+		if id, err = f.findFilePoint(ctx, p, m, scanned, own); err != nil {
 			return err
 		}
 		if f.dryRun {
 			return f.writePointID(p, fmt.Sprintf("revision %d", id.Revision), id.Revision, id)
 		}
-		o.BumpRevision, o.Point, howToRestoreOthers = id.Bump, id.String(), othersAt(id)
-	} else {
-		warnIfOutdated(p, file) // findFilePoint does that in the other case
-		f.noteFileRevisions(p)
+		o.BumpRevision, o.Point = id.Bump, id.String()
+	default:
+		o.ChoosePoint = func(c *etcdfile.Contents) (_ snapfile.PointID, err error) {
+			bar.Clear() // for the warnings
+			id, err = f.findFilePoint(ctx, p, m, c, nil)
+			return id, err
+		}
 	}
 
 	accessText, withdrawn := oldAccessText, reader.Withdrawn{}
 	if own != nil && file == from { // the export of a member occupies the temporary file
-		if withdrawn, err = f.readWithdrawn(ctx, p, m, file, own); err != nil {
+		if withdrawn, err = f.readWithdrawn(ctx, m, scanned, own); err != nil {
 			reason, _, _ := strings.Cut(err.Error(), "\n")
 			accessText = "No later revocations were read from the archive: " + reason + ".\n" + accessText
 		} else {
@@ -103,8 +117,6 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 		}
 	}
 
-	bar := p.ProgressBar()
-	o.Progress = bar.ProgressFunc()
 	restored, err := m.restore(ctx, o)
 	bar.Clear()
 	if err != nil {
@@ -117,13 +129,17 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	if restored.IsBeforeEtcd35() {
 		text += "The file is from etcd 3.4 or earlier. Keys of its API v2 are not in it, and do not come along.\n"
 	}
-	if o.Point != "" {
-		text += fmt.Sprintf("Point ID: %s\n", o.Point)
+
+	// describeCluster prints the latter as the end of the sentence "restore each other member ...".
+	point, howToRestoreOthers := "", "from the same file in the same way, which must print the same ID"
+	if f.fileAt() != "" {
+		point, howToRestoreOthers = id.String(), othersAt(id)
+		text += fmt.Sprintf("Point ID: %s\n", point)
 	} else {
 		f.warnOfScale(p.Stderr, m, restored.Revision)
 	}
 	text += m.describeCluster(restored, howToRestoreOthers) + accessText
-	if o.BumpRevision == 0 { // warn that fencing tokens go back with the revisions
+	if id.Bump == 0 { // warn that fencing tokens go back with the revisions
 		text += oldTokensText + "use \"dolmen snapshot restore\", which raises the revisions by default.\n"
 	}
 	record := struct {
@@ -133,21 +149,14 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 		Damage  string `json:"damage,omitempty"`
 
 		Withdrawn reader.Withdrawn `json:"withdrawn_later,omitzero"`
-	}{newRestoredContents(from, m.cfg.DataDir, restored), o.Point, f.scaleWarning, f.damageWarning, withdrawn}
+	}{newRestoredContents(from, m.cfg.DataDir, restored), point, f.scaleWarning, f.damageWarning, withdrawn}
 	return f.format.Print(p.Stdout, record, text)
 }
 
 // readWithdrawn returns the credentials that the archive a has withdrawn after the state of a file.
 func (f *restoreFlags) readWithdrawn(
-	ctx context.Context, p *command.Process, m newMember, file string, a *reader.Archive,
+	ctx context.Context, m newMember, c *etcdfile.Contents, a *reader.Archive,
 ) (reader.Withdrawn, error) {
-	quiet := *p
-	quiet.Stderr, quiet.Terminal = io.Discard, false // the restore has warned of this file already
-	const verifyChecksum = false
-	c, err := scanSnapshot(ctx, &quiet, file, verifyChecksum)
-	if err != nil {
-		return reader.Withdrawn{}, err
-	}
 	scratch, path, err := f.prepareScratch(m)
 	if err != nil {
 		return reader.Withdrawn{}, err
@@ -155,19 +164,19 @@ func (f *restoreFlags) readWithdrawn(
 	return a.ReadWithdrawnAfterFile(ctx, c, scratch, path)
 }
 
-// findFilePoint returns the point that --at names in a snapshot file. It reads the whole file, and
+// lacksPointID reports whether the clock would decide how far the revision of a file is raised,
+// although other machines must raise it equally.
+func (f *restoreFlags) lacksPointID(m newMember) bool {
+	return isLatest(f.fileAt()) && f.needsPointID(m)
+}
+
+// findFilePoint returns the point that --at names in a snapshot file with the contents c. It
 // warns on standard error if the restored cluster may repeat revisions. If other machines need the
 // same point, it refuses --at=latest with an error that names the point ID to use. After an
 // error the caller must not use the returned point.
 func (f *restoreFlags) findFilePoint(
-	ctx context.Context, p *command.Process, m newMember, file string, own *reader.Archive,
+	ctx context.Context, p *command.Process, m newMember, c *etcdfile.Contents, own *reader.Archive,
 ) (snapfile.PointID, error) {
-	const verifyChecksum = false // the restore itself verifies it, unless --skip-hash-check is set
-	c, err := scanSnapshot(ctx, p, file, verifyChecksum)
-	if err != nil {
-		return snapfile.PointID{}, err
-	}
-
 	var archived int64
 	var timelines []*archive.Timeline
 	if own != nil {
@@ -180,9 +189,7 @@ func (f *restoreFlags) findFilePoint(
 	}
 	f.warnOfScale(p.Stderr, m, id.FirstRevision())
 
-	// With "latest", the clock decides how far the revision is raised. That would differ between
-	// machines.
-	if isLatest(f.fileAt()) && f.needsPointID(m) && !f.dryRun {
+	if f.lacksPointID(m) && !f.dryRun {
 		return id, fmt.Errorf("%w: a restore raises the revision, and all members must raise it equally. %s\n"+
 			"To keep the revisions of the file instead, add --keep-revisions, and restart all clients",
 			errNeedsPointID, explainPointID(p, id))

@@ -42,9 +42,7 @@ run.`,
 func scanSnapshot(
 	ctx context.Context, p *command.Process, path string, verifyChecksum bool,
 ) (c *etcdfile.Contents, err error) {
-	noWait, cancel := context.WithCancel(ctx)
-	cancel() // with a canceled context, Open does not wait for a file that a member has open
-	file, err := etcdfile.Open(noWait, path)
+	file, err := etcdfile.TryOpen(path)
 	if err != nil {
 		return nil, err
 	}
