@@ -1,10 +1,12 @@
 package httpapi
 
 import (
+	"compress/gzip"
 	"context"
 	"crypto/tls"
 	"encoding/json"
 	"errors"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -242,6 +244,26 @@ func TestMetrics(t *testing.T) {
 		require.Contains(t, body, "promhttp_metric_handler_requests_total{")
 		require.Less(t, strings.Index(body, "a_process"), strings.Index(body, "both"))
 	}
+}
+
+// A client that accepts gzip gets the same page, compressed at the fastest level.
+func TestMetricsAreCompressed(t *testing.T) {
+	f := newFixture(t, &member{}, func(c *Config) { c.Process = prometheus.NewRegistry() })
+	f.registry.MustRegister(prometheus.NewCounter(prometheus.CounterOpts{Name: "a", Help: strings.Repeat("x", 5000)}))
+	plain, _, _ := strings.Cut(do(f.Metrics, "GET", "/metrics").Body.String(), "promhttp_") // which counts scrapes
+
+	r, w := httptest.NewRequest(http.MethodGet, "/metrics", nil), httptest.NewRecorder()
+	r.Header.Set("Accept-Encoding", "zstd, gzip")
+	f.Metrics.ServeHTTP(w, r)
+	require.Equal(t, "gzip", w.Header().Get("Content-Encoding"))
+	const extraFlags, fastest = 8, 4 // RFC 1952
+	require.EqualValues(t, fastest, w.Body.Bytes()[extraFlags])
+
+	unzipped, err := gzip.NewReader(w.Body)
+	require.NoError(t, err)
+	page, err := io.ReadAll(unzipped)
+	require.NoError(t, err)
+	require.Contains(t, string(page), plain)
 }
 
 // broken is a source of metrics that fails.

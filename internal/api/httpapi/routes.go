@@ -13,6 +13,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/klauspost/compress/gzhttp"
+	"github.com/klauspost/compress/gzip"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	dto "github.com/prometheus/client_model/go"
@@ -29,8 +31,12 @@ import (
 func newMetricsHandler(cfg Config, all prometheus.Gatherer) http.Handler {
 	// If a metric cannot be gathered, the others are still served, because operators need them most
 	// in such a situation.
-	opts := promhttp.HandlerOpts{ErrorHandling: promhttp.ContinueOnError}
-	return promhttp.InstrumentMetricHandler(cfg.Registry, promhttp.HandlerFor(all, opts))
+	opts := promhttp.HandlerOpts{ErrorHandling: promhttp.ContinueOnError, DisableCompression: true}
+
+	// The compression of promhttp has a fixed level, and would take a third of a scrape's CPU time.
+	compress, _ := gzhttp.NewWrapper(gzhttp.CompressionLevel(gzip.BestSpeed), gzhttp.EnableZstd(false),
+		gzhttp.ContentTypeFilter(gzhttp.CompressAllContentTypeFilter)) // it fails only for an invalid level
+	return promhttp.InstrumentMetricHandler(cfg.Registry, compress(promhttp.HandlerFor(all, opts)))
 }
 
 // mergedGatherer gathers metrics from several sources. If two sources have a metric with the same
