@@ -41,6 +41,8 @@ const (
 	// Resident has the memory after a number of puts that is the same for all subjects. Elsewhere a
 	// faster one has made more.
 	Resident = "resident memory"
+	// ToNewKeys follows the number of puts in the names of its rows whose store was empty before.
+	ToNewKeys = " to new keys"
 	// WithoutFiles ends the names of its rows that count only anonymous memory.
 	WithoutFiles = ", without mapped files"
 )

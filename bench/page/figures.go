@@ -34,6 +34,7 @@ const (
 	put3        = "put, three members"
 	get3        = "get, three members"
 	pacedPuts   = goals.AfterPuts + ", 3 members, 5000 a second"
+	millionKeys = "after 1000000 puts" + goals.ToNewKeys
 )
 
 // tables returns the tables of REPORT.md.
@@ -159,6 +160,10 @@ func limitTables() []table {
 			{goals.Resident, goals.AfterPuts + ", 3 members", "three members together, at full speed"},
 			{goals.Resident, pacedPuts, "three members together, at 5,000 puts a second"},
 			{goals.Resident, pacedPuts + goals.WithoutFiles, "the same, without mapped files"},
+		}},
+		{"new-keys", []figure{
+			{goals.Resident, millionKeys, "one member"},
+			{goals.Resident, millionKeys + goals.WithoutFiles, "the same, without mapped files"},
 		}},
 		{"large", []figure{
 			{large, "puts", "puts"},

@@ -69,6 +69,7 @@ func (b *bench) run(ctx context.Context) error {
 			{audit: "drop"},
 			{audit: "block"},
 			{alone: true},
+			emptyServers,
 			smallHeapServers,
 			largeHeapServers,
 			{members: 3, alone: true},
@@ -124,6 +125,9 @@ func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen
 			created:     map[space]int{},
 		}
 		t.keys *= max(kind.keyFactor, 1)
+		if kind.empty {
+			t.keys = 0
+		}
 		b.logProgress("round %d of %d: start %s with %d keys", round+1, b.rounds, subject, t.keys)
 		if kind.onTmpfs {
 			t.parent = b.tmpfs

@@ -51,7 +51,7 @@ type options struct {
 	dataset
 	unusedKeys             int
 	unusedFor              time.Duration
-	memoryPuts             int
+	memoryPuts, newKeys    int
 	pods                   int
 	trafficTime, stepTime  time.Duration
 	steadyTime, settleTime time.Duration
@@ -75,7 +75,7 @@ func defaultOptions() options {
 		// Dolmen gives a high load more room for garbage once it has lasted for 10 seconds.
 		highLoadWarm: 11 * time.Second,
 		connections:  8, streams: 64, dataset: dataset{keys: 100_000, valueSize: 256},
-		unusedKeys: 300_000, unusedFor: 30 * time.Second, memoryPuts: 1_000_000,
+		unusedKeys: 300_000, unusedFor: 30 * time.Second, memoryPuts: 1_000_000, newKeys: 1_000_000,
 		pods: 20_000, trafficTime: 2 * compactionInterval, stepTime: 3 * time.Second,
 		steadyTime: 300 * time.Second, settleTime: time.Minute, burstRate: 8000, slowReaders: 3,
 		ordinaryTime: 15 * time.Second, ordinaryRate: 75, restTime: 30 * time.Second,
@@ -114,6 +114,7 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 	f.DurationVar(&o.unusedFor, "cold-after", o.unusedFor,
 		"how long the server runs in that scenario before they are read")
 	f.IntVar(&o.memoryPuts, "memory-puts", o.memoryPuts, "puts in the scenarios memory, memory-3 and memory-3-paced")
+	f.IntVar(&o.newKeys, "new-keys", o.newKeys, "puts in the scenario memory-new-keys")
 	f.IntVar(&o.pods, "pods", o.pods, "pods in the scenarios kubernetes-*; there are a tenth as many leases")
 	f.DurationVar(&o.trafficTime, "kubernetes-time", o.trafficTime,
 		"how long each of them is measured; a compaction runs once in every 10s, in the burst every 5s")
@@ -189,7 +190,7 @@ func (o *options) validate() error {
 	if err := errors.Join(o.selectGoals(), o.validateScenarios(), o.validateSubjects()); err != nil {
 		return err
 	}
-	if o.rounds < 1 || o.connections < 1 || o.streams < 1 || o.keys < 1 || o.unusedKeys < 1 || o.memoryPuts < 1 {
+	if min(o.rounds, o.connections, o.streams, o.keys, o.unusedKeys, o.memoryPuts, o.newKeys) < 1 {
 		return errors.New("rounds, connections, streams, keys, cold keys and puts have to be at least 1")
 	}
 	if o.burstRate <= 0 || o.ordinaryRate <= 0 {

@@ -33,7 +33,7 @@ func shortOptions(t *testing.T) options {
 	o := defaultOptions()
 	o.rounds, o.warm, o.time, o.openTime = 1, 10*time.Millisecond, 40*time.Millisecond, 40*time.Millisecond
 	o.connections, o.streams, o.keys = 2, 4, 1000
-	o.unusedKeys, o.unusedFor, o.memoryPuts = 500, time.Millisecond, 1000
+	o.unusedKeys, o.unusedFor, o.memoryPuts, o.newKeys = 500, time.Millisecond, 1000, 2000
 	o.pods, o.trafficTime, o.stepTime = 600, 200*time.Millisecond, 20*time.Millisecond
 	o.ordinaryTime, o.restTime, o.tmpfs = o.trafficTime, time.Millisecond, t.TempDir()
 	o.highLoadWarm, o.settleTime = o.warm, 3*o.trafficTime
@@ -58,11 +58,12 @@ func TestRun(t *testing.T) {
 	require.NoError(t, run(t.Context(), o))
 	r, err := measure.ReadReport(o.json)
 	require.NoError(t, err)
-	require.Len(t, r.ColumnRowNames(), len(o.scenarios)-3-len(kubernetesScenarios()))
+	require.Len(t, r.ColumnRowNames(), len(o.scenarios)-4-len(kubernetesScenarios()))
 	for _, subject := range o.subjects {
 		require.Len(t, r.FindRow(goals.Resident, "after 1000 puts").Values[subject], 1)
 		require.Len(t, r.FindRow(goals.Resident, "after 1000 puts, 3 members").Values[subject], 1)
 		require.Len(t, r.FindRow(goals.Resident, "after 1000 puts, 3 members, 5000 a second").Values[subject], 1)
+		require.Len(t, r.FindRow(goals.Resident, "after 2000 puts to new keys"+goals.WithoutFiles).Values[subject], 1)
 		for _, name := range []string{"p99 of Put", "p99 of Range"} {
 			require.Len(t, r.FindRow("15,000 puts and 80,000 gets a second", name).Values[subject], 1)
 		}

@@ -87,6 +87,8 @@ type serverKind struct {
 	flag string
 	// alone: no other scenario uses them.
 	alone bool
+	// empty: they get no keys before the scenario.
+	empty bool
 	// putRate is the number of puts a second before their memory is read; 0 means full speed.
 	putRate int
 	// onSlowDisk: syncs take at least as long as the scenario says.
@@ -243,6 +245,7 @@ func requestScenarios() []scenario {
 			name: "memory-3-paced", title: "memory after paced puts, three members", caller: newPutter,
 			servers: pacedServers, start: startLimited,
 		},
+		{name: "memory-new-keys", title: "memory after puts to new keys", servers: emptyServers, start: startCreators},
 		newCollectionScenario("collection", goals.SmallHeap, smallHeapServers),
 		newCollectionScenario("collection-large", goals.LargeHeap, largeHeapServers),
 		{name: "put-audit-drop", title: "put, audited with drop", caller: newPutter,

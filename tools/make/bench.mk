@@ -133,7 +133,7 @@ PART_requests = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios put,get,txn,page,put
 	-warm 200ms -time 1s -open 0
 PART_engines = $(REQUESTS_BENCH) -rocksdb "$(BENCH_ROCKSDB)" -subjects etcd,dolmen,dolmen-memory,dolmen-rocksdb -scenarios put-3,get-3 \
 	-rounds 3 -warm 10s -time 5s -open 0
-PART_memory = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios memory-3,memory-3-paced -rounds 5 -memory-puts 100000
+PART_memory = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios memory-3,memory-3-paced,memory-new-keys -rounds 5 -memory-puts 100000
 PART_targets = $(REQUESTS_BENCH) -scenarios permissions -rounds 1 -time 3s -open 3s
 PART_latency = $(REQUESTS_BENCH) -goals put-15k,get-80k $(GOALS_FLAGS)
 PART_ordinary = $(REQUESTS_BENCH) -goals kubernetes-latency,kubernetes-idle $(GOALS_FLAGS)
