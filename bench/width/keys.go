@@ -95,8 +95,13 @@ func put(size int, options ...clientv3.OpOption) action {
 	return func(s *subject) error { return errorOf(s.client.Put(s.ctx, s.nextKey(), value, options...)) }
 }
 
+// largeKeys is the number of keys with values of 1 MB. Dolmen's cache of written values holds four.
+const largeKeys = 20
+
+// replaceLargeValue writes the large keys in turn, so the previous value is always the oldest.
 func replaceLargeValue(s *subject) error {
-	return errorOf(s.client.Put(s.ctx, "/large", string(newValue(1_000_000)), clientv3.WithPrevKV()))
+	key := fmt.Sprint("/large/", s.turns.Add(1)%largeKeys)
+	return errorOf(s.client.Put(s.ctx, key, string(newValue(1_000_000)), clientv3.WithPrevKV()))
 }
 
 func putAndDelete(s *subject) error {

@@ -107,6 +107,14 @@ func fetch(path, body string) action {
 	}
 }
 
+// anyKey stands for a key in the body of a post.
+const anyKey = "<key>"
+
+// post is fetch with the store's next key in the place of anyKey.
+func post(path, body string) action {
+	return func(s *subject) error { return fetch(path, strings.Replace(body, anyKey, jsonKey(s.nextKey()), 1))(s) }
+}
+
 func catchUpByJSON(keys string) action {
 	return func(s *subject) error {
 		request := fmt.Sprintf(`{"create_request":{"start_revision":%d,%s}}`, s.catchUpFrom(), keys)

@@ -75,7 +75,9 @@ func tables() []table {
 			{name: "cold: list", before: cold, call: list()},
 			{name: "cold: 1,000 gets", before: cold, call: repeat(1000, get())},
 			{name: "cold: watch that catches up", before: cold, call: catchUp},
-		}, maintenanceRows(), commandRows(), readRows(), jsonRows(), writeRows(), leaseRows())},
+		}, maintenanceRows(), commandRows(), readRows(), jsonReadRows())},
+		// Reads would fill the cache, from which a write could then take its previous value.
+		{setup: []action{values}, rows: slices.Concat(writeRows(), jsonWriteRows(), leaseRows())},
 		{setup: []action{fillValues(1000, 100)}, rows: []row{
 			{name: "cold: list as a stream, written by transactions", before: cold, call: listAsStream},
 			{name: "dolmen check, against snapshot verify", before: []action{(*subject).restart, saveSnapshot, (*subject).stop},
@@ -91,7 +93,7 @@ func tables() []table {
 				call: defragment, settles: true},
 		}},
 		{setup: []action{fillLease}, rows: []row{{name: "lease: time to live, with all keys", call: listLeasedKeys}}},
-		{setup: []action{few}, rows: []row{
+		{setup: []action{few, repeat(largeKeys, replaceLargeValue)}, rows: []row{
 			{name: "put of 1 MB with the previous value", call: replaceLargeValue},
 		}},
 		{setup: []action{few}, rows: []row{
@@ -130,10 +132,11 @@ func readRows() []row {
 
 func writeRows() []row {
 	return []row{
+		// It comes first, because later rows change the sizes of the values.
+		{name: "put with the previous value", callers: many, call: put(1000, clientv3.WithPrevKV())},
 		{name: "put", callers: many, call: put(1000)},
 		{name: "put, one caller", call: put(1000)},
 		{name: "put of 50 KB", callers: many, call: put(50_000)},
-		{name: "put with the previous value", callers: many, call: put(1000, clientv3.WithPrevKV())},
 		{name: "put and delete of a new key", callers: many, call: putAndDelete},
 		{name: "transaction that compares and puts", callers: many, call: compareAndPut},
 		{name: "transaction of 100 puts, and their deletion", call: putAndDeleteMany},
@@ -176,18 +179,24 @@ func maintenanceRows() []row {
 	}
 }
 
-func jsonRows() []row {
-	one, all := jsonKey(keyOf(1)), jsonKey(prefix)+`,"range_end":`+jsonBytes(clientv3.GetPrefixRangeEnd(prefix))
+func jsonReadRows() []row {
+	all := jsonKey(prefix) + `,"range_end":` + jsonBytes(clientv3.GetPrefixRangeEnd(prefix))
 	change := jsonKey("/json") + `,"value":` + jsonBytes("value")
-	large := jsonKey("/json") + `,"value":` + jsonBytes(string(newValue(100_000)))
 	return []row{
-		{name: "JSON: get", callers: many, call: fetch("/v3/kv/range", "{"+one+"}")},
+		{name: "JSON: get", callers: many, call: post("/v3/kv/range", "{"+anyKey+"}")},
 		{name: "JSON: range of up to 10,000 keys", call: fetch("/v3/kv/range", `{"limit":10000,`+all+"}")},
 		{name: "JSON: watch that catches up", call: catchUpByJSON(all)},
-		{name: "JSON: put", callers: many, call: fetch("/v3/kv/put", "{"+change+"}")},
-		{name: "JSON: put of 100 KB", call: fetch("/v3/kv/put", "{"+large+"}")},
 		{name: "JSON: transaction", callers: many,
-			call: fetch("/v3/kv/txn", `{"success":[{"request_put":{`+change+`}},{"request_range":{`+one+`}}]}`)},
+			call: post("/v3/kv/txn", `{"success":[{"request_put":{`+change+`}},{"request_range":{`+anyKey+`}}]}`)},
+	}
+}
+
+func jsonWriteRows() []row {
+	change := anyKey + `,"value":` + jsonBytes("value")
+	large := anyKey + `,"value":` + jsonBytes(string(newValue(100_000)))
+	return []row{
+		{name: "JSON: put", callers: many, call: post("/v3/kv/put", "{"+change+"}")},
+		{name: "JSON: put of 100 KB", call: post("/v3/kv/put", "{"+large+"}")},
 	}
 }
 
