@@ -82,13 +82,18 @@ type tenant struct {
 
 // admit creates a tenant, whose access will end in the way with a name.
 func (o *operator) admit(wayName string) *tenant {
-	t := &tenant{way: o.listWays()[wayName], name: o.newName("lost-" + wayName + "-")}
+	return o.admitAs(o.newName("lost-"+wayName+"-"), wayName)
+}
+
+// admitAs is admit for a tenant with a given name.
+func (o *operator) admitAs(name, wayName string) *tenant {
+	t := &tenant{way: o.listWays()[wayName], name: name}
 	t.withdrawal = strings.ReplaceAll(t.withdrawal, "NAME", t.name)
 
 	certificate := appCertificate
 	if o.clusterKey {
 		certificate = t.name
-		o.must(o.contact(), "dolmen certs client --no-user "+t.name)
+		o.must(o.contact(), "dolmen certs client --no-user --out-dir="+o.keyDir+" "+t.name)
 	}
 	if o.users {
 		o.must(o.contact(), fmt.Sprintf("dolmen ctl user add %s:%[1]s\ndolmen ctl user grant-role %[1]s app", t.name))

@@ -111,13 +111,14 @@ func (o *operator) clientTLS(certificate string) *tls.Config {
 	if !o.tls {
 		return nil
 	}
-	authority, err := os.ReadFile(home + "/ca.crt")
+	dir := home + "/" + o.keyDir + "/"
+	authority, err := os.ReadFile(dir + "ca.crt")
 	require.NoError(o.t, err)
 	config := &tls.Config{RootCAs: x509.NewCertPool(), MinVersion: tls.VersionTLS12}
 	require.True(o.t, config.RootCAs.AppendCertsFromPEM(authority))
 
 	if certificate != "" {
-		pair, err := tls.LoadX509KeyPair(home+"/"+certificate+".crt", home+"/"+certificate+".key")
+		pair, err := tls.LoadX509KeyPair(dir+certificate+".crt", dir+certificate+".key")
 		require.NoError(o.t, err)
 		config.Certificates = []tls.Certificate{pair}
 	}

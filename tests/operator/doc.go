@@ -4,9 +4,10 @@
 // machines of a site, each with a small disk and 512 MiB of memory. A step is a mishap
 // (mishaps_test.go) or ordinary work (work_test.go), or repeats the step before it. Tables generate
 // further steps: slips in the settings (slips_test.go), bursts of requests (bursts_test.go), and
-// changes of access (access_test.go). Some plans end with a second site (standby_test.go). The
-// operator repairs the cluster only by what `dolmen status`, the log and the pages in docs/ say
-// (repair_test.go, recovery_test.go).
+// changes of access (access_test.go). Some plans end with a second site (standby_test.go), and
+// some with commands beside a second cluster, "staging" (neighbour_test.go). The operator repairs
+// the cluster only by what `dolmen status`, the log and the pages in docs/ say (repair_test.go,
+// recovery_test.go).
 //
 // Two kinds of clients live through every step. Simple ones put keys at every machine, and enter
 // them in a ledger (clients_test.go). The application's clients are those of tests/robustness. They
@@ -44,6 +45,8 @@
 //  13. A member repairs damage to its engine without a command. After damage to another file, it
 //     serves all data, or refuses to start and can be replaced. A sole member loses only the damaged
 //     value, and the scrub mends a running log (damage_test.go).
+//  14. After a command for one of two clusters, the other one keeps its keys, its clients' access
+//     and its restorable states. An administrator can still act in both.
 //
 // A failure prints the seed, and everything that was typed as a shell script. The script has no
 // clients, and it repeats the IDs that commands have printed, which differ in the next run. Known

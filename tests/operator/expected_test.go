@@ -23,6 +23,7 @@ const (
 	checkedConfig = "check 11, checked settings"
 	fairShare     = "check 12, no one stops the others"
 	repairedFiles = "check 13, repaired files"
+	sparedOther   = "check 14, the other cluster is spared"
 )
 
 // expectedFailure is a known fault that has not been mended yet.

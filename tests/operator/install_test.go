@@ -244,7 +244,7 @@ func (o *operator) newMachine() *machine {
 		o.createAuthority(m)
 	}
 	if o.clusterKey {
-		o.must(m, "install -m 600 -o $(stat -c %u /var/lib/dolmen) cluster.key "+keyFile)
+		o.must(m, "install -m 600 -o $(stat -c %u /var/lib/dolmen) "+o.keyDir+"/cluster.key "+keyFile)
 		profile = append(profile, "DOLMEN_CLUSTER_KEY="+keyFile)
 	}
 	if o.hasOwnCA() {
@@ -267,9 +267,9 @@ func (o *operator) newMachine() *machine {
 // application, with the commands of cluster.md or certificates.md.
 func (o *operator) createAuthority(m *machine) {
 	if o.clusterKey {
-		o.must(m, "dolmen certs create cluster.key\n"+
-			"dolmen certs client --cluster-key=cluster.key "+operatorCertificate+"\n"+
-			"dolmen certs client --cluster-key=cluster.key --no-user "+appCertificate)
+		issue := fmt.Sprintf("dolmen certs client --cluster-key=%s/cluster.key --out-dir=%[1]s ", o.keyDir)
+		o.must(m, "mkdir -p "+o.keyDir+"\ndolmen certs create "+o.keyDir+"/cluster.key\n"+
+			issue+operatorCertificate+"\n"+issue+"--no-user "+appCertificate)
 		return
 	}
 
@@ -307,7 +307,7 @@ func (o *operator) readBlocks(page, heading string) (blocks []string) {
 	return blocks
 }
 
-// install forms the cluster of the set-up.
+// install forms the cluster of the set-up, and opens its doors.
 func (o *operator) install() {
 	o.site.Must("add_program current " + site.Quote(*programFlag))
 	if o.backup == encryptedBackup {
@@ -316,7 +316,17 @@ func (o *operator) install() {
 		o.recipient = identity.Recipient().String()
 		o.site.Must(fmt.Sprintf("echo %s >%s/key.txt", identity, home))
 	}
+	o.formCluster()
 
+	// From now on, each step meets credentials that must not work.
+	o.tendDoors()
+	for _, name := range slices.Sorted(maps.Keys(o.listWays())) {
+		o.withdraw(o.admit(name))
+	}
+}
+
+// formCluster starts the members of the set-up on new machines, and adds the users.
+func (o *operator) formCluster() {
 	founders := o.setup.members
 	if o.formation == byGrowth {
 		founders = 1
@@ -353,12 +363,6 @@ func (o *operator) install() {
 	}
 	if more := o.setup.members - founders; more > 0 {
 		o.addMachines(more)
-	}
-
-	// From now on, each step meets credentials that must not work.
-	o.tendDoors()
-	for _, name := range slices.Sorted(maps.Keys(o.listWays())) {
-		o.withdraw(o.admit(name))
 	}
 }
 

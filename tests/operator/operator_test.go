@@ -112,7 +112,7 @@ func parseSeeds(t *testing.T, setups []setup) (seeds []uint64) {
 }
 
 // planOf returns the plan of a seed, with the steps of -steps if there are any. It draws a row for
-// each step that names only a table.
+// each step that names only a table, unless the step also stands alone.
 func planOf(seed uint64, setups []setup) plan {
 	p := drawPlan(seed, setups)
 	if *stepsFlag != "" {
@@ -123,7 +123,7 @@ func planOf(seed uint64, setups []setup) plan {
 	}
 
 	for i, name := range p.steps {
-		if table := tables[name]; table != nil {
+		if table := tables[name]; table != nil && actions[name] == nil {
 			rows := slices.Collect(maps.Keys(table(p.setup)))
 			p.steps[i] += ":" + step(shuffle(rows, fmt.Sprint(seed, " ", i))[0])
 		}
@@ -145,7 +145,7 @@ var actions = map[step]func(*operator){
 	stepTwoOperators: (*operator).workAtOnce, stepSecondSite: (*operator).runSecondSite,
 	stepCutLink: (*operator).cutLink, stepSwapped: (*operator).swapVolumes,
 	stepDeleted: (*operator).deleteDirectory, stepReadd: (*operator).readd,
-	stepBusyJoin: (*operator).joinBesideWrites,
+	stepBusyJoin: (*operator).joinBesideWrites, stepNeighbour: (*operator).workBesideNeighbour,
 }
 
 // table has mishaps of one kind, by the names of their rows. A name has no comma.
@@ -154,7 +154,7 @@ type table map[string]func(*operator)
 // tables has the steps that come from tables. Each function returns the rows that fit a set-up.
 var tables = map[step]func(setup) table{
 	stepSlip: listSlips, stepBurst: listBursts, stepWithdraw: listWithdrawals, stepAccounts: listAccountWork,
-	stepDamage: listDamages,
+	stepDamage: listDamages, stepNeighbour: listNeighbourWork,
 }
 
 // findAction returns what a step does, or nil if the set-up has no such step.
@@ -179,15 +179,26 @@ func preparePrograms(t *testing.T, upgrades bool) {
 	}
 }
 
-// operator runs one cluster through the steps of a plan.
-type operator struct {
-	setup
+// session is what the operators of two neighbouring clusters share.
+type session struct {
 	t      *testing.T
 	site   *site.Site
 	seed   uint64
 	step   step       // the present one; a repeated step begins with "again:"
 	random *rand.Rand // draws the details of the step
 	pages  map[string]string
+	// names counts the names that the operator has made up, such as those of files.
+	names int
+}
+
+// operator runs one cluster through the steps of a plan.
+type operator struct {
+	*session
+	setup
+	// keyDir is the directory below home with the cluster key and the certificates of clients.
+	keyDir string
+	// neighbours has this cluster and staging, once that exists.
+	neighbours []*neighbour
 
 	// machines has all machines that were ever created, and members those that should be voters
 	// now.
@@ -211,16 +222,18 @@ type operator struct {
 	wantedLeader *machine
 	// recipient is the public key of an encrypted backup.
 	recipient string
-	// names counts the names that the operator has made up, such as those of files.
-	names int
+}
+
+func newOperator(shared *session, s setup, keyDir string) *operator {
+	return &operator{
+		session: shared, setup: s, keyDir: keyDir, ledger: newLedger(), audited: newAuditState(),
+		history: history{doors: map[string]*door{}},
+	}
 }
 
 // play plays a plan on a new site.
 func play(t *testing.T, seed uint64, p plan) {
-	o := &operator{
-		setup: p.setup, t: t, seed: seed, ledger: newLedger(),
-		pages: map[string]string{}, audited: newAuditState(), history: history{doors: map[string]*door{}},
-	}
+	o := newOperator(&session{t: t, seed: seed, pages: map[string]string{}}, p.setup, ".")
 	for _, name := range []string{
 		"archive.md", "certificates.md", "recover.md", "snapshots.md", "undo.md",
 	} {
@@ -284,6 +297,7 @@ func (o *operator) checkPromises() {
 	o.checkAudit()
 	o.checkStarts()
 	o.checkSurvival()
+	o.checkNeighbours()
 }
 
 // reportFailure prints the script and keeps the members' logs if the test has failed.
@@ -296,7 +310,11 @@ func (o *operator) reportFailure() {
 	dir, err := os.MkdirTemp("", "dolmen-operator-")
 	require.NoError(o.t, err)
 	servertest.WriteFile(o.t, dir, "steps.sh", []byte(o.site.Script()))
-	for _, m := range o.machines {
+	machines := o.machines
+	for _, n := range o.neighbours {
+		machines = append(without(machines, n.machines...), n.machines...)
+	}
+	for _, m := range machines {
 		servertest.WriteFile(o.t, dir, m.Name+".log", []byte(m.Journal()))
 	}
 	o.t.Logf("the script and the members' logs are in %s", dir)

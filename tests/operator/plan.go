@@ -116,6 +116,9 @@ const (
 	// stepSecondSite can only be the last step. The others expect one cluster, and the release of
 	// stepUpgrade refuses the directories of a site.
 	stepSecondSite step = "second-site"
+	// stepNeighbour can only be the last step too. It plays all rows of its table, which share the
+	// cost of founding another cluster.
+	stepNeighbour step = "neighbour"
 )
 
 // possibleSteps returns the steps that can happen to a set-up in any order. A step that needs more
@@ -150,8 +153,17 @@ const stepsPerPlan = 7
 // extraLots has the steps with large tables. They take part in the draw so many more times.
 var extraLots = map[step]int{stepSlip: 5, stepBurst: 2, stepDamage: 2}
 
-// One in plansPerSecondSite plans ends with a second site, which takes as long as several steps.
-const plansPerSecondSite = 3
+// lastSteps returns the steps of which a plan may end with one. Each takes as long as several
+// others. A neighbour shares the target of the backup, so it needs one.
+func (s setup) lastSteps() []step {
+	if s.backup == noBackup {
+		return []step{stepSecondSite}
+	}
+	return []step{stepSecondSite, stepNeighbour}
+}
+
+// plansPerLastStep says that one in so many plans ends with a step.
+var plansPerLastStep = map[step]int{stepSecondSite: 3, stepNeighbour: 8}
 
 // plan is what a seed means.
 type plan struct {
@@ -176,8 +188,11 @@ func drawPlan(seed uint64, setups []setup) plan {
 	}
 
 	p.steps = slices.Insert(p.steps, 1+random.IntN(stepsPerPlan), stepAgain)
-	if random.IntN(plansPerSecondSite) == 0 {
-		p.steps = append(p.steps, stepSecondSite)
+	for _, last := range p.lastSteps() {
+		if random.IntN(plansPerLastStep[last]) == 0 {
+			p.steps = append(p.steps, last)
+			break
+		}
 	}
 	return p
 }
@@ -214,7 +229,7 @@ func (p plan) pairs() (all []pair) {
 func possiblePairs(setups []setup) map[pair]bool {
 	all := map[pair]bool{}
 	for _, s := range setups {
-		for _, p := range (plan{s, append(s.possibleSteps(), stepAgain, stepSecondSite)}).pairs() {
+		for _, p := range (plan{s, slices.Concat(s.possibleSteps(), s.lastSteps(), []step{stepAgain})}).pairs() {
 			all[p] = true
 		}
 	}

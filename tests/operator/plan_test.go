@@ -21,6 +21,7 @@ func TestCoveringSeeds(t *testing.T) {
 
 	require.Equal(t, possiblePairs(setups), covered)
 	require.Contains(t, covered, pair{"replica=true", stepRestore})
+	require.Contains(t, covered, pair{"cluster-key=true", stepNeighbour})
 	require.NotContains(t, covered, pair{"tls=false", stepRenew})
 	require.LessOrEqual(t, len(seeds), 32, "the run would take too long")
 }

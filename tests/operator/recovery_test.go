@@ -24,6 +24,8 @@ type backupPoint struct {
 	revision int64
 	// id is the point ID of an earlier restore, which the operator tries first. It may be empty.
 	id string
+	// cluster and timeline are the IDs of the state's place in the archive.
+	cluster, timeline string
 }
 
 // saveBackup returns a state that has all writes so far. It waits for the archive, or saves a
@@ -41,13 +43,15 @@ func (o *operator) saveBackup(m *machine) backupPoint {
 	err := poll(3*patience, func() error {
 		job := m.Peek("dolmen backup status --json")
 		var status struct {
-			Archived struct{ Revision int64 }
-			LastFull *struct{} `json:"last-full"`
+			Cluster, Line string
+			Archived      struct{ Revision int64 }
+			LastFull      *struct{} `json:"last-full"`
 		}
 		_ = json.Unmarshal([]byte(job.Stdout()), &status) // an error leaves the revision at 0
 		if status.Archived.Revision < point.revision || status.LastFull == nil {
 			return fmt.Errorf("the archive lacks revision %d:\n%s", point.revision, job.Output())
 		}
+		point.cluster, point.timeline = status.Cluster, status.Line
 		return nil
 	})
 	if err != nil {

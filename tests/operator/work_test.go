@@ -168,16 +168,22 @@ func (o *operator) undo() {
 }
 
 // readApp returns the keys of undo with their values.
-func (o *operator) readApp(m *machine) map[string]string {
-	values := map[string]string{}
-	o.await(goodAdvice, func() error {
-		r, err := m.client.list("/app/", false)
-		for _, kv := range r.GetKvs() {
-			values[string(kv.Key)] = string(kv.Value)
-		}
+func (o *operator) readApp(m *machine) (values map[string]string) {
+	o.await(goodAdvice, func() (err error) {
+		values, err = readValues(m, "/app/")
 		return err
 	})
 	return values
+}
+
+// readValues returns the keys with a prefix at a member, with their values.
+func readValues(m *machine, prefix string) (map[string]string, error) {
+	r, err := m.client.list(prefix, false)
+	values := map[string]string{}
+	for _, kv := range r.GetKvs() {
+		values[string(kv.Key)] = string(kv.Value)
+	}
+	return values, err
 }
 
 // rollback is a restore of an earlier state.
@@ -192,7 +198,7 @@ type rollback struct {
 func (o *operator) restoreEarlierState() {
 	m, r := o.pickMember(), &o.lastRestore
 	if !o.isRepeated() {
-		*r = o.prepareRollback(m)
+		*r = o.prepareRollback(m, o.admitAny())
 	}
 	hasArchive := o.backup != noBackup
 	if hasArchive {
@@ -211,9 +217,10 @@ func (o *operator) restoreEarlierState() {
 	}
 }
 
-// prepareRollback saves a state, and then lets writes and a withdrawal of access follow it.
-func (o *operator) prepareRollback(m *machine) (r rollback) {
-	r.tenant = o.admitAny()
+// prepareRollback saves a state, and then lets writes follow it, and the withdrawal of a tenant's
+// access unless the tenant is nil.
+func (o *operator) prepareRollback(m *machine, t *tenant) (r rollback) {
+	r.tenant = t
 	if o.backup != noBackup {
 		o.saveBackup(m) // a new timeline has no state yet
 		o.writeMany(m, 1)
