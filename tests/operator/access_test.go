@@ -19,6 +19,9 @@ type way struct {
 	outlastsRestore bool
 }
 
+// addTenant creates the user of a tenant, whose password is its name.
+const addTenant = "dolmen ctl user add NAME:NAME\ndolmen ctl user grant-role NAME app"
+
 // listWays returns the ways to end access that a set-up has, by name.
 func (s setup) listWays() map[string]way {
 	ways := map[string]way{}
@@ -26,6 +29,11 @@ func (s setup) listWays() map[string]way {
 		ways["password"] = way{withdrawal: "dolmen ctl user passwd NAME --interactive=false <<<changed"}
 		ways["role"] = way{withdrawal: "dolmen ctl user revoke-role NAME app"}
 		ways["user"] = way{withdrawal: "dolmen ctl user delete NAME"}
+	}
+	if s.users && s.clusterKey {
+		// The name is given out again, even with its password. Only the deletion's revocation then
+		// keeps the old certificate out.
+		ways["reused-name"] = way{withdrawal: "dolmen ctl user delete NAME\n" + addTenant}
 	}
 	if s.clusterKey {
 		ways["certificate"] = way{withdrawal: "dolmen certs revoke NAME", outlastsRestore: true}
@@ -96,7 +104,7 @@ func (o *operator) admitAs(name, wayName string) *tenant {
 		o.must(o.contact(), "dolmen certs client --no-user --out-dir="+o.keyDir+" "+t.name)
 	}
 	if o.users {
-		o.must(o.contact(), fmt.Sprintf("dolmen ctl user add %s:%[1]s\ndolmen ctl user grant-role %[1]s app", t.name))
+		o.must(o.contact(), strings.ReplaceAll(addTenant, "NAME", t.name))
 	}
 	t.login = o.loginAs(t.name, t.name, certificate)
 

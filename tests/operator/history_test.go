@@ -10,6 +10,9 @@ import (
 	"regexp"
 	"slices"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
 	"github.com/dolmen-io/dolmen/tests/robustness"
 )
 
@@ -31,6 +34,9 @@ type history struct {
 	// announced is the revision of the state that the break has kept, or 0 if no command has said
 	// it.
 	announced int64
+	// mayBeSeen is a revision that a client of the cluster before a restore or a forced start may
+	// have seen. It is 0 once that is checked.
+	mayBeSeen int64
 	// lastToken is the highest fencing token of the ended epochs.
 	lastToken int64
 
@@ -74,6 +80,7 @@ func (o *operator) resumeClients() {
 
 	if h.epoch == nil {
 		o.checkSuccessor(h.doors[votersDoor])
+		o.checkOldRevision()
 		h.epoch, h.newDoors = o.newEpoch(o.contact()), slices.Sorted(maps.Keys(h.doors))
 	}
 	for _, name := range h.newDoors {
@@ -86,6 +93,34 @@ func (o *operator) resumeClients() {
 func (o *operator) breakCluster() {
 	o.endEpoch()
 	o.stopReplica()
+	o.history.mayBeSeen = o.ledger.newest() + unknownWrites
+}
+
+// unknownWrites is the number of writes that only the lost members may have had: a second of a busy
+// cluster. Neither a survivor nor a backup can know that there were none.
+const unknownWrites = 10_000
+
+// checkOldRevision checks that a client is told if it resumes at a revision of the old cluster. The
+// watchers of the test notice a repeated revision only if the break has lost a write that they got.
+func (o *operator) checkOldRevision() {
+	o.t.Helper()
+	revision := o.history.mayBeSeen
+	if revision == 0 {
+		return
+	}
+	o.history.mayBeSeen = 0
+
+	err := poll(statusPatience, func() error {
+		_, err := pb.NewKVClient(o.contact().client).Range(o.t.Context(),
+			&pb.RangeRequest{Key: []byte(loadPrefix), Revision: revision})
+		if !errors.Is(rpctypes.Error(err), rpctypes.ErrCompacted) {
+			return errors.Join(fmt.Errorf("revision %d is not compacted, so a watch would resume there", revision), err)
+		}
+		return nil
+	})
+	if err != nil {
+		o.complain(cleanBreak, "%v", err)
+	}
 }
 
 // endEpoch stops the clients of the epoch, if one runs, and checks what they were told.

@@ -243,6 +243,7 @@ func (o *operator) continueAlone(survivors []*machine, archived backupPoint) {
 	}
 	o.members = []*machine{chosen}
 	o.awaitServing(chosen)
+	o.checkOldRevision()
 	o.checkData()
 	for _, m := range others {
 		o.moveDataAway(m)
