@@ -254,10 +254,10 @@ func (o *operator) importOneKey(aimed, _ *neighbour) {
 	o.contact().Run(o.export(aimed, shopPrefix) + " --prefix " + shopPrefix + aimed.flags) // it may refuse
 }
 
-// importWithoutSlash copies the other cluster's keys, and forgets the end of one prefix.
+// importWithoutSlash copies the other cluster's keys, and forgets the end of their prefix.
 func (o *operator) importWithoutSlash(aimed, other *neighbour) {
-	prefixes := " --prefix " + strings.TrimSuffix(shopPrefix, "/") + " --to-prefix " + shopPrefix
-	if o.contact().Run(o.export(other, "--prefix "+shopPrefix)+prefixes+aimed.flags).Wait() == nil {
+	keys := "--prefix " + strings.TrimSuffix(shopPrefix, "/")
+	if o.contact().Run(o.export(other, keys)+" "+keys+" --to-prefix "+shopPrefix+aimed.flags).Wait() == nil {
 		aimed.keys = other.keys
 	}
 }
