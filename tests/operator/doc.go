@@ -52,6 +52,8 @@
 // clients, and it repeats the IDs that commands have printed, which differ in the next run. Known
 // faults do not fail the test; expected_test.go lists them.
 //
-// TestOperator needs the build tag outages; `make test-operator` runs it. TestOptions needs no
-// cluster. It tries each slip in each option on a single member.
+// TestOperator needs the build tag outages; `make test-operator` runs it. So does
+// TestPlantedFaults in `make test-sweeps`, which requires each check to find a fault that is planted
+// in the program (faults_test.go). TestOptions needs no cluster. It tries each slip in each option
+// on a single member.
 package operator

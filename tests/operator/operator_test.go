@@ -81,11 +81,16 @@ func TestOperator(t *testing.T) {
 
 func freshSeed() uint64 { return rand.Uint64N(1e9) }
 
-// playInSite plays a seed in a process with namespaces of its own.
+// enterSite plays a seed in a process with namespaces of its own, and returns its output.
+func enterSite(t *testing.T, seed uint64, flags ...string) ([]byte, error) {
+	common := []string{"-test.run=^TestOperator$", "-test.v", "-test.timeout=30m", fmt.Sprint("-seeds=", seed)}
+	return site.Reenter(t, append(common, flags...)...).CombinedOutput()
+}
+
+// playInSite plays a seed with the flags of this process. It must pass.
 func playInSite(t *testing.T, seed uint64, setups []setup) {
-	out, err := site.Reenter(t, "-test.run=^TestOperator$", "-test.v", "-test.timeout=30m",
-		fmt.Sprint("-seeds=", seed), "-steps="+*stepsFlag, fmt.Sprint("-strict=", *strictFlag),
-		"-program="+*programFlag, "-previous="+*previousFlag).CombinedOutput()
+	out, err := enterSite(t, seed, "-steps="+*stepsFlag, fmt.Sprint("-strict=", *strictFlag),
+		"-program="+*programFlag, "-previous="+*previousFlag, "-planted="+*plantedFlag)
 	t.Logf("%v\n%s", planOf(seed, setups), out)
 	require.NoError(t, err, "repeat it with: make test-operator OPERATOR_SEEDS=%d", seed)
 	if strings.Contains(string(out), "--- SKIP") {
@@ -243,7 +248,11 @@ func play(t *testing.T, seed uint64, p plan) {
 	}
 	o.site = site.New(t)
 	o.site.Note("Seed %d: %v", seed, p)
-	t.Cleanup(o.reportFailure)
+	if *plantedFlag == "" {
+		t.Cleanup(o.reportFailure)
+	} else {
+		o.site.Must("printf %s " + site.Quote(*plantedFlag) + " >" + plantedMarker)
+	}
 	defer o.closeDoors()
 
 	o.runStep("install", 0, (*operator).install)
@@ -326,7 +335,11 @@ func (o *operator) complain(check, format string, args ...any) (isExpected bool)
 	o.t.Helper()
 	text := fmt.Sprintf(format, args...)
 	o.site.Note("FAILED %s: %s", check, text)
-	return reportFailed(o.t, check, o.step, text)
+	isExpected = reportFailed(o.t, check, o.step, text)
+	if check == *plantedFlag {
+		o.t.FailNow()
+	}
+	return isExpected
 }
 
 // violate reports a failed check, and ends the test.

@@ -60,8 +60,9 @@ test-long: ## other engines, moves from etcd and back, killed and stalled member
 		DOLMEN_TEST_ENGINE=$$engine $(GO) test -short -timeout 15m ./compat -run $(COMPAT_PART) -args -seeds 1 -steps 300; \
 		cd ..; done
 
-test-sweeps: ## the seeds and cases of the packages that take minutes, and whether the simulation notices broken members; about 10 minutes
+test-sweeps: ## the seeds and cases of the packages that take minutes, and whether the simulation and the operator notice planted faults; needs root; about 20 minutes
 	$(GO) test -count=1 -timeout 60m $(call calling,IsSweep) -args -sweep
+	cd tests && $(GO) test -count=1 -v -timeout 60m -parallel $(OPERATOR_SITES) -tags outages ./operator -run '^TestPlantedFaults$$'
 
 #suite test-race computes RACE_PRODUCT=./internal/server SHORT=-short RACE_PROCESSES= RACE_BENCH=./load
 test-race: CGO_ENABLED = 1
