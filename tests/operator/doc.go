@@ -33,9 +33,10 @@
 //  7. Within an epoch, answers, watches, leases and the lock pass the checks of tests/robustness. A
 //     refused write is never applied.
 //  8. After a break, the state is the old history at the announced revision, and fencing tokens are
-//     higher. A watch goes on without a gap, or is told that it is compacted.
-//  9. A withdrawn password, role, user or certificate works at no door. A change of access disturbs
-//     no other client.
+//     higher. A watch goes on without a gap, or is told that it is compacted. A restore and a
+//     forced start also compact the revisions that only lost members may have reached.
+//  9. A withdrawn password, role, user or certificate works at no door, even if the name is given
+//     out again. A change of access disturbs no other client.
 //  10. If `dolmen status` exits with 0, the archive restores a write of a minute ago, the audit log
 //     has that write, and the tolerated number of voters can fail (claims_test.go).
 //  11. `dolmen check-config` agrees with each start. It, or status after a reload, names a
@@ -53,7 +54,7 @@
 // faults do not fail the test; expected_test.go lists them.
 //
 // TestOperator needs the build tag outages; `make test-operator` runs it. So does
-// TestPlantedFaults in `make test-sweeps`, which requires each check to find a fault that is planted
-// in the program (faults_test.go). TestOptions needs no cluster. It tries each slip in each option
-// on a single member.
+// TestPlantedFaults in `make test-sweeps`, which requires each check to find a fault that is
+// planted in the program (faults_test.go). TestOptions needs no cluster. It tries each slip in each
+// option on a single member.
 package operator

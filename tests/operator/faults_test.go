@@ -57,9 +57,10 @@ var plantedFaults = []plantedFault{{
 	// A member asks for no client certificate.
 	check: equalGuards, text: "serves clients without a certificate",
 	setup: setup{formation: byJoin, backup: noBackup, members: 1, tls: true}, steps: "kill",
-	file:   "server/listeners/listeners.go",
-	old:    "store, err := certs.Open(",
-	edited: `if PLANTED && role == "client" { t.TrustedCAFile, t.ClientCertAuth = "", false }; store, err := certs.Open(`,
+	file: "server/listeners/listeners.go",
+	old:  "store, err := certs.Open(",
+	edited: `if PLANTED && role == "client" { t.TrustedCAFile, t.ClientCertAuth = "", false }; ` +
+		"store, err := certs.Open(",
 }, {
 	// A restore leaves no line in the audit log.
 	check: fullAudit, text: `0 lines with "event":"restore"`,

@@ -30,8 +30,8 @@ type neighbour struct {
 	// flags lead a command from the shell to the cluster.
 	flags string
 
-	// The cluster must keep the following until a command is meant to change them. keys is nil after
-	// a failed check, so that only the guilty step fails.
+	// The cluster must keep the following until a command is meant to change them. keys is nil
+	// after a failed check, so that only the guilty step fails.
 	keys    map[string]string // those below shopPrefix
 	tenants []*tenant
 	state   backupPoint
@@ -285,8 +285,8 @@ func (o *operator) revokeSharedName(aimed, other *neighbour) {
 // off. It returns the command that applies the file.
 func (o *operator) exportAccess(n *neighbour, isOn bool) (applyCommand string) {
 	file, value := o.newName("access")+".yaml", map[bool]string{true: "on", false: "off"}[isOn]
-	o.must(o.contact(), fmt.Sprintf("dolmen auth export%s >%s\nsed -i 's/^authentication: .*/authentication: %s/' %[2]s",
-		n.flags, file, value))
+	o.must(o.contact(), "dolmen auth export"+n.flags+" >"+file)
+	o.must(o.contact(), "sed -i 's/^authentication: .*/authentication: "+value+"/' "+file)
 	return "dolmen auth apply " + file + " --yes"
 }
 
@@ -298,8 +298,8 @@ func (o *operator) applyOtherAccess(aimed, other *neighbour) {
 	o.must(o.contact(), o.exportAccess(other, aimed.users)+aimed.flags)
 }
 
-// applyWithoutAdministrator applies a file that turns authentication on, although neither a password
-// nor the shell's certificate is that of an administrator.
+// applyWithoutAdministrator applies a file that turns authentication on, although neither a
+// password nor the shell's certificate is that of an administrator.
 func (o *operator) applyWithoutAdministrator(aimed, other *neighbour) {
 	o.contact().Run(o.exportAccess(other, true) + aimed.flags) // it may refuse
 	if err := o.administer(aimed); err != nil {

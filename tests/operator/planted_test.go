@@ -32,7 +32,10 @@ func TestPlantedFaults(t *testing.T) {
 			}
 
 			out, _ := enterSite(t, seed, "-steps="+f.steps, "-program="+program, "-planted="+f.check) // it must fail
-			failure := regexp.MustCompile(`(?s)FAILED at [^,]*, ` + regexp.QuoteMeta(f.check) + `: .*?\n    \S`).Find(out)
+
+			// The further lines of a message are indented more than its first one.
+			pattern := `FAILED at [^,]*, ` + regexp.QuoteMeta(f.check) + `: .*(\n {8}.*)*`
+			failure := regexp.MustCompile(pattern).Find(out)
 			if !regexp.MustCompile("(?s)" + f.text).Match(failure) {
 				t.Fatalf("seed %d with the steps %s has not found the fault by %q:\n%s", seed, f.steps, f.text, out)
 			}
