@@ -43,7 +43,7 @@ func TestMemoryIsShown(t *testing.T) {
 	}
 	require.Equal(t, map[string]float64{
 		"total": 64 << 20, "block-cache": 8 << 20, "memtables": 12 << 20, "values": 32 << 20, "responses": 8 << 20,
-		"requests": 12 << 20, "request-buffers": 32 << 20, "writes": 32 << 20, "queued-writes": 64 << 20,
+		"requests": 12 << 20, "request-buffers": 32 << 20, "writes": 36 << 20, "queued-writes": 64 << 20,
 		"backlog": 16 << 20,
 	}, shown)
 }
