@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"io/fs"
 	"math"
 	"slices"
 	"sync"
@@ -44,6 +45,20 @@ type table struct {
 	opening sync.Once
 	file    vfs.File // nil, like blocks, if the table was not opened
 	blocks  []blockRef
+
+	closing  sync.RWMutex // a vfs.File must not be read during or after its Close
+	isClosed bool
+}
+
+// readAt fills b from the file of a table that was opened.
+func (t *table) readAt(b []byte, offset uint32) error {
+	t.closing.RLock()
+	defer t.closing.RUnlock()
+	if t.isClosed {
+		return fs.ErrClosed
+	}
+	_, err := t.file.ReadAt(b, int64(offset))
+	return err
 }
 
 func (t *table) indexBytes() int64 {
@@ -110,6 +125,9 @@ func (s *tableSet) drop(matches func(*table) bool) {
 func (s *tableSet) closeTable(t *table) {
 	t.opening.Do(func() {})
 	if t.file != nil {
+		t.closing.Lock()
+		defer t.closing.Unlock()
+		t.isClosed = true
 		_ = t.file.Close() // nothing was written
 		s.indexBytes.Add(-t.indexBytes())
 	}
