@@ -133,14 +133,15 @@ func TestTopOfAllEndpoints(t *testing.T) {
 	for i, member := range []string{"a", "b"} {
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			requests := int64(6000 * (1 + 9*i))
-			require.NoError(t, json.NewEncoder(w).Encode(telemetry.TopPage{Member: member, Report: &telemetry.Report{
+			page := telemetry.TopPage{Member: member, MemberID: member, Report: &telemetry.Report{
 				Seconds: 60,
 				Clients: []telemetry.NameStats{
 					{Name: "10.0.0.1", Requests: 600},
 					{Name: "of " + member, Requests: requests - 600},
 				},
 				Methods: []telemetry.NameStats{{Name: "Range", Requests: requests}},
-			}}))
+			}}
+			require.NoError(t, json.NewEncoder(w).Encode(page))
 		}))
 		defer server.Close()
 		endpoints = append(endpoints, server.URL)
