@@ -114,7 +114,7 @@ func (c *consoleCall) serve(ctx context.Context) error {
 	removeBrowserFile := c.leadToConsole(address, firstLink)
 	defer removeBrowserFile()
 
-	// The endpoints are checked in the background. On return, cancel ends the check before Wait.
+	// The endpoints are checked in the background.
 	stopCheck := chans.Start(ctx, c.warnOfAccess)
 	defer stopCheck()
 
